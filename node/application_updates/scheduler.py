@@ -1,7 +1,7 @@
 """Update this member's running application containers according to `updates.schedule`."""
 
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from functools import partial
 
 from msgspec.structs import replace
@@ -39,17 +39,25 @@ class UpdateScheduler:
         self._changed = ChangedInstances(profile_settings=lambda profile: profile.config.get(_KEY))
         self._scheduled: set[str] = set()
         self.jobs = JobScheduler(
-            node, "instance-updates", (INSTANCES.name, PROFILES.name), self._list_jobs, lambda: bool(self._scheduled)
+            node,
+            "instance-updates",
+            (INSTANCES.name, PROFILES.name),
+            self._list_jobs,
+            lambda: bool(self._scheduled),
+            self._jobs_for,
         )
 
-    async def _list_jobs(self) -> AsyncIterator[Job]:
+    def _list_jobs(self) -> AsyncIterator[Job]:
         self._scheduled.update(self._changed.take(self._node.log, ()))
-        async for id in Sliced(list(self._scheduled)):
+        return self._jobs_for(list(self._scheduled))
+
+    async def _jobs_for(self, ids: Collection[str]) -> AsyncIterator[Job]:
+        async for id in Sliced(ids):
             view = self._node.store.view()
             schedule = self._schedule(view, id)
             cursor = (view.get(UPDATES, id) or UpdateState()).cursor
             if schedule is None or not (schedule or cursor.schedule):
-                self._scheduled.remove(id)
+                self._scheduled.discard(id)
             elif cursor.schedule != schedule or cursor.done_until > time.time() + CLOCK_ERROR:
                 yield Job(self._advance, id, "advance the update schedule of", 0)
             else:

@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import AsyncIterator, Collection, Iterator, Mapping
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
@@ -52,6 +52,8 @@ _CONFIGURATION_INTERVAL = 900.0
 """Least seconds between the backups of the configuration that follow other backups."""
 _MAX_LATENESS = 12 * 3600.0
 """Seconds after which a backup is overdue, unless the next one is due earlier."""
+_WITH_DATA = ("created", "moving")
+"""The phases in which an instance is backed up."""
 _CLOCK_SKEW = 60.0
 """Seconds by which a recorded time may be ahead. A later one is from a wrong clock, and must not delay any work."""
 
@@ -227,7 +229,7 @@ def all_subjects(view: View, node: Node, *, only_local: bool = False) -> Iterato
     known: dict[str, Mapping[str, str]] = {}
     instances = local_instances(node.log).items() if only_local else view.all(INSTANCES)
     for id, instance in instances:
-        subject = instance_subject(view, id, instance, known) if instance.phase in ("created", "moving") else None
+        subject = instance_subject(view, id, instance, known) if instance.phase in _WITH_DATA else None
         owner = effective_project(view, instance.project, VOLUMES_FEATURE)
         if subject and (subject.schedule or not inherited_schedule(view, owner)):
             covered |= {disk.volume for disk in subject.volumes}
@@ -279,15 +281,37 @@ class Coverages:
             projects: Select only the subjects in these projects.
             only_local: Select only those that this member backs up.
         """
-        node = self._node
+        member = self._node.member
+
+        def is_selected(subject: Subject) -> bool:
+            return (not only_local or subject.member == member) and (projects is None or subject.project in projects)
+
+        subjects = all_subjects(view, self._node, only_local=only_local)
+        gone = set(self._waiting_since)
+        async for coverage in self._of(view, (one if one and is_selected(one) else None for one in subjects)):
+            gone.discard(coverage.series.key)
+            yield coverage
+        for key in gone if projects is None and not only_local else ():
+            self._waiting_since.pop(key, None)
+
+    def of_local_instances(self, view: View, ids: Iterable[str]) -> AsyncIterator[Coverage]:
+        """Like `scan`, for those of some instances that this member backs up."""
+        known: dict[str, Mapping[str, str]] = {}
+
+        def subject(id: str) -> Subject | None:
+            instance = view.get(INSTANCES, id)
+            if instance is None or instance.member != self._node.member or instance.phase not in _WITH_DATA:
+                return None
+            return instance_subject(view, id, instance, known)
+
+        return self._of(view, map(subject, ids))
+
+    async def _of(self, view: View, subjects: Iterable[Subject | None]) -> AsyncIterator[Coverage]:
         targets = dict(view.all(TARGETS))
-        online = {member.number for member in node.members.online()}
+        online = {member.number for member in self._node.members.online()}
         jobs = {job.series: job for target in targets for _id, job in running_jobs(view, target, online)}
-        seen = set()
-        async for subject in Sliced(all_subjects(view, node, only_local=only_local)):
-            if subject is None or (only_local and subject.member != node.member):
-                continue
-            if projects is not None and subject.project not in projects:
+        async for subject in Sliced(subjects):
+            if subject is None:
                 continue
             if not targets:
                 state: State = "Excluded" if is_never(subject.schedule) else "Unscheduled"
@@ -295,11 +319,8 @@ class Coverages:
                 yield Coverage(subject, None, Series(), None, state, message, math.inf)
             for id, target in targets.items():
                 series = subject.series(view, id)
-                seen.add(series.key)
                 job = jobs.get(msgspec.structs.replace(series, subject=subject.first).key)
                 yield await self._coverage(view, subject, target, series, job)
-        if not only_local and projects is None:
-            self._waiting_since = {key: since for key, since in self._waiting_since.items() if key in seen}
 
     async def _coverage(
         self, view: View, subject: Subject, target: Target, series: Series, job: Job | None

@@ -3,7 +3,7 @@
 import math
 import re
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import partial
 from typing import NamedTuple
@@ -21,7 +21,7 @@ from lxdnode.node.offsite_backups import targets
 from lxdnode.node.offsite_backups.backups import Backups
 from lxdnode.node.offsite_backups.capture import Capturer
 from lxdnode.node.offsite_backups.catalog import Found
-from lxdnode.node.offsite_backups.coverage import RETRY_INTERVAL, Coverages, next_attempt
+from lxdnode.node.offsite_backups.coverage import RETRY_INTERVAL, Coverage, Coverages, next_attempt
 from lxdnode.node.offsite_backups.disaster import DisasterRecovery
 from lxdnode.node.offsite_backups.jobs import Jobs, naming
 from lxdnode.node.offsite_backups.maintenance import Maintenance
@@ -85,7 +85,12 @@ class Offsite:
         self.tests = RestoreTests(node, instances, self.jobs, self._restores)
         self.disaster = DisasterRecovery(node, self.jobs, recovery)
         self._scheduler = JobScheduler(
-            node, "offsite-backups", (table.name for table in _TABLES), self._list_jobs, self._has_targets
+            node,
+            "offsite-backups",
+            (table.name for table in _TABLES),
+            self._list_jobs,
+            self._has_targets,
+            self._jobs_for,
         )
         self._work: dict[str, _Work] = {}
         """The work as of the last scan, by ID."""
@@ -167,14 +172,32 @@ class Offsite:
         if self._has_targets() and not is_paused(view):
             async for work in self._list_work(view):
                 listed[work.id] = self._work[work.id] = work
-                held_for = self._held_until.get(work.id, -math.inf) - trio.current_time()
-                yield Job(self._run, work.id, "begin the off-site work", max(work.due, time.time() + held_for))
+                yield self._job(work)
         self._work = listed
+
+    async def _jobs_for(self, instances: Collection[str]) -> AsyncIterator[Job]:
+        view = self._node.store.view()
+        if self._has_targets() and not is_paused(view):
+            async for work in self._list_backups(view, self.coverages.of_local_instances(view, instances)):
+                yield self._job(work)
+
+    def _job(self, work: _Work) -> Job:
+        held_for = self._held_until.get(work.id, -math.inf) - trio.current_time()
+        return Job(self._run, work.id, "begin the off-site work", max(work.due, time.time() + held_for))
 
     async def _list_work(self, view: View) -> AsyncIterator[_Work]:
         """Yield everything that this member is responsible for."""
+        async for work in self._list_backups(view, self.coverages.scan(view, only_local=True)):
+            yield work
+        if self._node.log.status().leader == self._node.member:
+            for id, target in view.all(TARGETS):
+                async for work in self._list_maintenance(view, id, target):
+                    yield work
+
+    async def _list_backups(self, view: View, coverages: AsyncIterator[Coverage]) -> AsyncIterator[_Work]:
+        """Yield the backups and restore tests of some subjects."""
         backups: dict[str, _Work] = {}
-        async for coverage in self.coverages.scan(view, only_local=True):
+        async for coverage in coverages:
             subject = coverage.subject
             series = coverage.series
             # A group has one backup, which is due when that of any of its instances is.
@@ -201,10 +224,6 @@ class Offsite:
                 yield _Work(f"test {series.key}", due, "Testing backup", run, subject.url, subject.project, turn)
         async for work in Sliced(backups.values()):
             yield work
-        if self._node.log.status().leader == self._node.member:
-            for id, target in view.all(TARGETS):
-                async for work in self._list_maintenance(view, id, target):
-                    yield work
 
     async def _list_maintenance(self, view: View, id: str, target: Target) -> AsyncIterator[_Work]:
         state = targets.state_of(view, id)

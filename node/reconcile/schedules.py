@@ -6,7 +6,7 @@ the current minute, as LXD does, which skips every due time that falls into a re
 
 import math
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import NamedTuple, Protocol
@@ -14,10 +14,12 @@ from typing import NamedTuple, Protocol
 import trio
 
 from lxdnode.node.errors import NotFound, Superseded
+from lxdnode.node.instances.records import OWN_TABLES, owners
 from lxdnode.node.operations import turns
 from lxdnode.node.state import Node
 from lxdnode.node.tasks import Task, Wakeup
 from lxdnode.node.work_queue import JobKind
+from lxdnode.raft.fsm.state import State
 
 CLOCK_ERROR = 86400.0
 """A cursor this many seconds in the future was written by a wrong clock, and would suspend the schedule until then."""
@@ -67,6 +69,8 @@ class JobScheduler:
         name: Name of the background task.
         tables: The tables from which `list_jobs` derives all present and future jobs. The first has their objects.
         is_in_use: While this returns False, only a change in `tables` causes a scan.
+        jobs_of_instances: Lists the jobs of the instances with some IDs. With it, a change of instances causes no scan,
+            but only brings the next one forward to the time of their first job.
     """
 
     def __init__(
@@ -76,12 +80,19 @@ class JobScheduler:
         tables: Iterable[str],
         list_jobs: Callable[[], AsyncIterator[Job]],
         is_in_use: Callable[[], bool] = lambda: True,
+        jobs_of_instances: Callable[[Collection[str]], AsyncIterator[Job]] | None = None,
     ) -> None:
         self._node = node
         self._name = name
         self._tables = tuple(tables)
         self._list_jobs = list_jobs
         self._is_in_use = is_in_use
+        self._jobs_of_instances = jobs_of_instances
+        self._state = State()
+        """The database as of the last step."""
+        self._next_scan = -math.inf
+        """Time on trio's clock."""
+        self._has_job_ended = False
         self._wakeup = Wakeup()
         self._due: set[tuple[str, str]] = set()
         """The action and ID of each job that was due at the last scan."""
@@ -96,14 +107,40 @@ class JobScheduler:
         """Return the background task that passes the due jobs to `Node.jobs`."""
         return Task(
             self._name,
-            self._request_due_jobs,
+            self._step,
             after=self._node.ready,
             tables=self._tables,
             pause=lambda: max(_MIN_SCAN_INTERVAL, self._objects / 1000),  # Keeps the share of the CPU constant.
             wakeup=self._wakeup,
         )
 
+    async def _step(self) -> float:
+        deadline = self._next_scan
+        self._next_scan = -math.inf  # In case this step fails.
+        deadline = await self._after_changes(deadline)
+        if deadline <= trio.current_time() or self._has_job_ended:
+            self._has_job_ended = False
+            delay = await self._request_due_jobs()
+            deadline = trio.current_time() + delay
+        self._next_scan = deadline
+        return deadline - trio.current_time()
+
+    async def _after_changes(self, deadline: float) -> float:
+        """Return the deadline of the next scan, brought forward as the changes since the last step require."""
+        if self._jobs_of_instances is None:
+            return -math.inf
+        state = self._node.log.state
+        keys = state.changed_keys(self._state, self._tables)
+        self._state = state.without_results()
+        # Only a scan withdraws a job that is waiting for its turn.
+        if self._due or deadline <= trio.current_time() or any(key[0] not in OWN_TABLES for key in keys):
+            return -math.inf
+        async for job in self._jobs_of_instances(owners(keys)):
+            deadline = min(deadline, trio.current_time() + min(job.due - time.time(), _MAX_SLEEP))
+        return deadline
+
     async def _request_due_jobs(self) -> float:
+        """Scan all jobs, and return the seconds until the next scan."""
         earliest = math.inf
         objects = set()
         due = set()
@@ -128,4 +165,5 @@ class JobScheduler:
             await job.run(id)
         except (NotFound, Superseded):  # The object has been deleted, moved or changed meanwhile.
             await trio.sleep(_FIRST_RETRY)
+        self._has_job_ended = True
         self._wakeup.set()

@@ -6,7 +6,7 @@ the cursor, so a due time yields exactly one snapshot whichever daemon or member
 
 import math
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Collection, Iterator
 from functools import partial
 
 import msgspec
@@ -22,6 +22,7 @@ from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.records import (
     BACKUPS,
     INSTANCES,
+    OWN_TABLES,
     SNAPSHOTS,
     STATUS,
     STOPPED,
@@ -55,18 +56,21 @@ class Scheduler:
         self._changed = ChangedInstances(PROJECTS.name)
         self._timed: set[str] = set()
         """IDs of the local instances with a schedule or an expiry date. Others are read only when they change."""
-        tables = (INSTANCES, STATUS, PROFILES, PROJECTS, SNAPSHOTS, BACKUPS)
-        self.jobs = JobScheduler(node, "instance-schedules", (table.name for table in tables), self._list_jobs)
+        tables = (*OWN_TABLES, PROFILES.name, PROJECTS.name)
+        self.jobs = JobScheduler(node, "instance-schedules", tables, self._list_jobs, jobs_of_instances=self._jobs_for)
 
-    async def _list_jobs(self) -> AsyncIterator[Job]:
+    def _list_jobs(self) -> AsyncIterator[Job]:
         self._timed |= local_instances(self._node.log).keys() & self._changed.take(self._node.log, ())
-        async for id in Sliced(list(self._timed)):
+        return self._jobs_for(list(self._timed))
+
+    async def _jobs_for(self, ids: Collection[str]) -> AsyncIterator[Job]:
+        async for id in Sliced(ids):
             if (status := self._node.store.view().get(STATUS, id)) and (cursor := status.schedule):
                 await snapshot_keys.find_next_due(cursor.schedule, id, cursor.done_until)  # Cached for the calls below.
             instance = self._local_instance(id)
             jobs = [job for job in self._jobs_of(instance) if job.due < math.inf] if instance else []
             if not jobs and not (instance and instance.status.schedule):
-                self._timed.remove(id)
+                self._timed.discard(id)
             for job in jobs:
                 yield job
 

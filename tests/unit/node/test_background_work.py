@@ -66,7 +66,9 @@ async def test_few_volumes_expire_their_snapshots_at_once(monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize(("is_in_use", "seconds"), [(True, 60), (False, math.inf)])
-async def test_scheduler_has_a_timer_only_while_it_is_in_use(is_in_use: bool, seconds: float) -> None:
+async def test_scheduler_has_a_timer_only_while_it_is_in_use(
+    is_in_use: bool, seconds: float, mock_clock: trio.testing.MockClock
+) -> None:
     async def never() -> AsyncIterator[Job]:
         yield Job(AsyncMock(), "id", "subject", math.inf)
 

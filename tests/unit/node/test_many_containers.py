@@ -1,11 +1,14 @@
 """Work that must not grow with the number of containers, or must not hold up the event loop that also runs Raft."""
 
 import gc
+import time
 from collections import Counter
+from collections.abc import AsyncIterator, Collection
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import MagicMock
 
 import msgspec
 import pytest
@@ -35,9 +38,12 @@ from lxdnode.node.instances.records import (
 )
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.networks.manager import Networks
-from lxdnode.node.networks.used_by import StaticLeases
+from lxdnode.node.networks.static_leases import StaticLeases
+from lxdnode.node.offsite_backups.coverage import Coverages
+from lxdnode.node.offsite_backups.records import TARGETS, Target
 from lxdnode.node.profiles.records import PROFILES, Profile
-from lxdnode.node.projects import limits
+from lxdnode.node.projects import limits, record_budget
+from lxdnode.node.reconcile.schedules import Job, JobScheduler
 from lxdnode.node.snapshots.scheduler import Scheduler
 from lxdnode.node.storage.records import POOLS, Pool
 from lxdnode.node.store.store import Store
@@ -137,14 +143,15 @@ async def test_local_containers_follow_changes_without_scan(node: Any, read: set
 
 async def test_static_leases_ignore_profile_changes_that_keep_the_devices(node: Any, read: set[str]) -> None:
     leases = StaticLeases()
-    assert await leases.by_network(node.log) == {}
+    await leases.update(node.log, {})
     await put(node, PROFILES, "p", Profile(name="p", config={"user.note": "x"}))
     read.clear()
-    await leases.by_network(node.log)
+    await leases.update(node.log, {})
     assert not read
     nic = {"type": "nic", "nictype": "bridged", "parent": "br0", "hwaddr": "00:16:3e:00:00:01"}
     await put(node, PROFILES, "p", Profile(name="p", devices={"eth0": nic}))
-    assert "br0" in await leases.by_network(node.log)
+    await leases.update(node.log, {})
+    assert leases.networks["br0"].by_hwaddr
 
 
 async def test_recovery_jobs_run_in_turn_and_pass_a_blocked_one(
@@ -219,6 +226,49 @@ async def test_project_usage_expands_one_of_alike_containers(node: Any, monkeypa
     assert next(calls) == 2
 
 
+async def test_project_totals_read_only_changed_containers(node: Any, read: set[str]) -> None:
+    limits.usage(node.store.view(), "default")
+    size = record_budget.usage(node.store.view(), "default")
+    await put(node, INSTANCES, "new", Instance(name="new", member=1, profiles=["p"]))
+    await put(node, PROFILES, "p", Profile(name="p", config={"limits.memory": "2kB"}))
+    read.clear()
+    assert limits.usage(node.store.view(), "default")["limits.memory"] == (len(IDS) + 1) * 2000
+    assert record_budget.usage(node.store.view(), "default") == size + 1024
+    assert record_budget.usage(node.store.view(), "default", without=["new"]) == size
+    assert len(read - {"new"}) <= 1  # One stands for all that are alike.
+
+
+async def test_changed_container_brings_the_scan_of_jobs_forward(node: Any) -> None:
+    times = {"c0": time.time() + 3600}
+    listed = list[str]()
+
+    async def jobs_of(ids: Collection[str]) -> AsyncIterator[Job]:
+        listed.extend(ids)
+        for id in times.keys() & ids:
+            yield Job(MagicMock(), id, "back up", times[id])
+
+    node.ready = None
+    node.jobs = MagicMock(**{"has.return_value": False})
+    tables = [INSTANCES.name, PROFILES.name]
+    task = JobScheduler(node, "jobs", tables, lambda: jobs_of(IDS), jobs_of_instances=jobs_of).task()
+
+    async def step_after_change(due_in: float) -> float | None:
+        times["c1"] = time.time() + due_in
+        await put(node, INSTANCES, "c1", Instance(name="c1", member=1))
+        listed.clear()
+        return await task.step()
+
+    await task.step()
+    assert 0 < (await step_after_change(30) or 0) < 31
+    assert listed == ["c1"]
+    await put(node, PROFILES, "p", Profile(name="p"))
+    await step_after_change(30)
+    assert listed == IDS
+    assert not node.jobs.request.called
+    await step_after_change(0)
+    assert node.jobs.request.call_args.args[1] == "c1"
+
+
 @pytest.mark.parametrize(
     ("config", "devices", "affected"),
     [({"user.note": "x"}, {}, []), ({"user.user-data": "x"}, {}, IDS[1:]), ({}, {"eth0": {"type": "nic"}}, IDS)],
@@ -291,3 +341,13 @@ async def test_cached_json_follows_everything_that_it_is_rendered_from(node: Any
     check(LiveState({1}, {}, {"c0": True}))
     check(LiveState({1}, {"c0": "Running"}, {"c0": True}))
     check(LiveState(set(), {"c0": "Running"}, {"c0": True}))
+
+
+async def test_backup_schedule_of_one_container_reads_no_other(node: Any, read: set[str]) -> None:
+    node.members = SimpleNamespace(online=list)
+    await put(node, TARGETS, "t", Target())
+    await put(node, INSTANCES, "c0", Instance(name="c0", member=1, config={"backups.schedule": "@daily"}))
+    read.clear()
+    [coverage] = [one async for one in Coverages(node).of_local_instances(node.store.view(), ["c0", "deleted"])]
+    assert coverage.due <= time.time() + 3600
+    assert read == {"c0"}
