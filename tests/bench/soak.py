@@ -3,7 +3,7 @@
 Each cycle takes one container through its whole life, with a move and sometimes a backup. Each member also has a
 container that runs throughout, because a leak per command or snapshot may end with its container. For the same reason,
 the first member is never killed. Its bounded buffers are made smaller and its garbage is collected at once, because
-both would look like a leak for hours.
+both would look like a leak for hours. Its periodic tasks run more often.
 """
 
 import argparse
@@ -31,7 +31,7 @@ from tests.bench.api.server import ROOT_DISK, image_fingerprint
 from tests.harness.daemons import ApiError, Cluster, Daemon, processes_of, within
 from tests.harness.offsite import BACKUPS, add_target, backup, backups_of, read_file
 from tests.harness.programs import patched_daemon
-from tests.harness.programs.small_buffers import shrink_buffers
+from tests.harness.programs.small_buffers import keep_few_results, shrink_buffers
 
 Sample = dict[str, float]
 """Resource use between two cycles, and the `minute` at which it was measured.
@@ -250,7 +250,7 @@ def main() -> int:
     """Return 0 if nothing grew, and requests failed only in the cycles with a kill."""
     parser = argparse.ArgumentParser(prog="scripts/bench soak", description=__doc__)
     parser.add_argument("--minutes", type=int, default=60, help="duration (default: 60)")
-    parser.add_argument("--interval", type=float, default=15.0, help="seconds per cycle (default: 15)")
+    parser.add_argument("--interval", type=float, default=4.0, help="least seconds per cycle (default: 4)")
     parser.add_argument("--out", type=Path, help="directory for soak.json")
     options = parser.parse_args()
     results = Results(lambda: 0.0)
@@ -258,7 +258,8 @@ def main() -> int:
         directory = Path(name)
         directory.chmod(0o711)
         cluster = Cluster(directory, 3, f"ls{directory.name[-4:]}", "10.92.0")
-        cluster[1].program = patched_daemon(shrink_buffers)
+        for member in cluster.members:
+            member.program = patched_daemon(shrink_buffers if member is cluster[1] else keep_few_results)
         try:
             passed = _soak(cluster.start().form(**_PRESEED), options.minutes, options.interval, results)
         finally:
