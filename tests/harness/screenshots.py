@@ -4,19 +4,32 @@ import os
 import re
 import sys
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
-from playwright.sync_api import expect
+from playwright.sync_api import Browser, expect
 
 from scripts.lib.busybox import assemble, find_busybox, unified
-from tests.harness import failover
+from tests.harness import failover, lxcfs
 from tests.harness.browser import LAPTOP, PHONE, THEMES, Ui, chromium, page_paths
 from tests.harness.daemons import Cluster, Daemon
+from tests.harness.manual import MANUAL
 from tests.harness.restricted import Client
+from tests.harness.source_tutorial import source_tutorial
+from tests.harness.tutorial import NETWORK, Tutorial
 
-_README_IMAGE = Path(__file__).parents[2] / "doc" / "web-ui.png"
 _INSTANCES = {"web": ("m1", "Public website"), "db": ("m2", "Orders database"), "cache": ("m3", "Session cache")}
 _PROTECTED = ("web", "db")
+_CHART_MILLISECONDS = 6000
+"""The time in which the charts of an instance get some samples."""
+_MORE_INSTANCES = """
+    lxc launch distros:debian/12 db --target alpha
+    lxd-node protect db
+    lxc launch distros:debian/12 cache --target gamma
+    lxd-node backup run cache
+    lxd-node backup target verify vault
+"""
 
 
 def _populate(member: Daemon) -> None:
@@ -39,7 +52,7 @@ def take_all(ui: Ui, paths: list[str], directory: Path) -> None:
     for number, path in enumerate(paths):
         ui.go(path)
         if path == "/instances/web":
-            ui.page.wait_for_timeout(6000)  # The charts need some samples.
+            ui.page.wait_for_timeout(_CHART_MILLISECONDS)
         name = re.sub(r"\W+", "-", path)[:32]
         for size in (PHONE, LAPTOP):
             ui.resize(size)
@@ -48,22 +61,68 @@ def take_all(ui: Ui, paths: list[str], directory: Path) -> None:
                 ui.page.screenshot(path=directory / f"{size[0]}-{theme}-{number:02}{name}.png", full_page=True)
 
 
+def _save_for_manual(ui: Ui, name: str, height: int) -> None:
+    ui.resize((LAPTOP[0], height))
+    expect(ui.page.locator(".skeleton")).to_have_count(0)
+    expect(ui.page.get_by_text(re.compile("^(Checking)?…$"))).to_have_count(0)
+    ui.page.screenshot(path=MANUAL / "images" / f"{name}.png")
+
+
+def _take_for_manual(ui: Ui, tutorial: Tutorial, alpha: Daemon) -> None:
+    """Follow the tutorial from its first launch, and save the pictures that it and the README show."""
+    tutorial.follow("Launch a web server", "Move it")
+    ui.go("/instances/web")
+    ui.page.wait_for_timeout(_CHART_MILLISECONDS)
+    _save_for_manual(ui, "instance", 800)
+
+    tutorial.run("alpha", _MORE_INSTANCES)
+    for name, (_target, description) in _INSTANCES.items():
+        alpha.patch(f"/1.0/instances/{name}", {"description": description})
+    ui.load("/home")
+    ui.button("Hide").click()
+    expect(ui.page.get_by_text("Protected", exact=True)).to_have_count(len(_PROTECTED))
+    _save_for_manual(ui, "home", 640)
+    tutorial.run("alpha", "lxc delete --force db cache; lxd-node trash empty --yes")
+
+    tutorial.follow("Move it", "Bring the server back")
+    failover.wait_protected(alpha, "web", 120)
+    ui.load("/home")
+    ui.see("The checks found")
+    _save_for_manual(ui, "failover", 640)
+
+
+@contextmanager
+def _lxcfs(directory: Path) -> Iterator[None]:
+    """Run lxcfs unless the host does, as the package would. The home page would otherwise report its absence."""
+    if not lxcfs.is_running():
+        lxcfs.start(directory)
+    try:
+        yield
+    finally:
+        lxcfs.stop(directory)
+
+
+def _log_in(browser: Browser, member: Daemon) -> Ui:
+    ui = Ui(browser, member)
+    ui.log_in(member.post("/1.0/logins", {})["path"])
+    return ui
+
+
 def main() -> None:
     """Start a cluster, and take the screenshots that the command line asks for."""
-    with tempfile.TemporaryDirectory(prefix="lxdn-shots-", dir="/tmp", ignore_cleanup_errors=True) as directory:
-        Path(directory).chmod(0o711)
-        cluster, image = Cluster(Path(directory), 3, f"ls{os.getpid():x}"), unified(assemble(find_busybox()))
-        with failover.failover_cluster(cluster, image, 60), chromium(cluster) as browser:
-            _populate(cluster[1])
-            ui = Ui(browser, cluster[1])
-            ui.log_in(cluster[1].post("/1.0/logins", {})["path"])
-            if sys.argv[1] == "--readme":
-                ui.go("/home")
-                ui.button("Hide").click()
-                expect(ui.page.get_by_text("Protected", exact=True)).to_have_count(len(_PROTECTED))
-                ui.page.screenshot(path=_README_IMAGE)
-            else:
-                take_all(ui, page_paths(cluster[1], "web", "uploads"), Path(sys.argv[1]))
+    with tempfile.TemporaryDirectory(prefix="lxdn-shots-", dir="/tmp", ignore_cleanup_errors=True) as name:
+        directory = Path(name)
+        directory.chmod(0o711)
+        cluster = Cluster(directory, 3, f"ls{os.getpid():x}", NETWORK)
+        if sys.argv[1] == "--manual":
+            with _lxcfs(directory), source_tutorial(cluster, directory) as tutorial, chromium(cluster) as browser:
+                tutorial.follow("Create the cluster", "Launch a web server")
+                _take_for_manual(_log_in(browser, cluster[1]), tutorial, cluster[1])
+        else:
+            image = unified(assemble(find_busybox()))
+            with failover.failover_cluster(cluster, image, 60), chromium(cluster) as browser:
+                _populate(cluster[1])
+                take_all(_log_in(browser, cluster[1]), page_paths(cluster[1], "web", "uploads"), Path(sys.argv[1]))
 
 
 if __name__ == "__main__":

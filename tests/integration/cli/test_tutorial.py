@@ -1,38 +1,19 @@
 """Run the commands of doc/tutorial.md from the source. scripts/checks/test-package runs them with the package."""
 
-import os
 import shutil
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
-from lxdnode.drivers.fence.control import Fence
 from lxdnode.node.cli.command_setup import HOST_COMMANDS
-from tests.harness import failover
-from tests.harness.daemons import LXD_NODE, Cluster, Daemon, short_name
-from tests.harness.servers import PREFIX, host_of
-from tests.harness.tutorial import NETWORK, SERVERS, SMALL_POOLS, Tutorial, backup_server, image_server
+from tests.harness.daemons import Cluster, short_name
+from tests.harness.servers import PREFIX
+from tests.harness.source_tutorial import source_tutorial
+from tests.harness.tutorial import NETWORK, SERVERS, Tutorial
 from tests.harness.workstation import as_user, install_client
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(1200)]
-
-
-@dataclass
-class SourceServer:
-    member: Daemon
-
-    @property
-    def enter(self) -> list[str]:
-        variables = (f"{name}={value}" for name, value in self.member.environment.items() - os.environ.items())
-        return [*host_of(self.member).enter, "env", f"--chdir={self.member.directory.parent}", *variables]
-
-    def power_off(self) -> None:
-        failover.power_off(self.member)
-
-    def power_on(self) -> None:
-        self.member.start()
 
 
 @pytest.fixture
@@ -40,24 +21,8 @@ def tutorial(directory: Path, tmp_path: Path) -> Iterator[Tutorial]:
     """A reader with three uninitialized servers."""
     directory /= short_name(tmp_path)
     cluster = Cluster(directory, len(SERVERS), PREFIX + "t", NETWORK)
-    for member in cluster.members:
-        member.extra |= {"SSL_CERT_FILE": str(directory / "web/web.crt")}
-        member.extra |= {"PATH": f"{LXD_NODE.parent}:{os.environ['PATH']}", "no_proxy": "*", "NO_PROXY": "*"}
-    servers = dict(zip(SERVERS, map(SourceServer, cluster.members), strict=True))
-    try:
-        workstation = cluster.start().switch.up(len(SERVERS) + 1)[-1]
-        with (
-            image_server(workstation, directory / "web") as images,
-            backup_server(workstation, directory / "sftp") as backups,
-        ):
-            identity = {"~/.ssh/id_ed25519": str(directory / "sftp/identity")}
-            yield Tutorial(servers, workstation, images | backups | identity | SMALL_POOLS)
-        cluster[1].lxc("stop", "--all", "--force", check=False)  # A guest that is still booting ignores a shutdown.
-    finally:
-        cluster.stop()
-        for member in cluster.members:
-            Fence(member.directory).stop()
-            shutil.rmtree(Fence(member.directory).announcements, ignore_errors=True)
+    with source_tutorial(cluster, directory) as reader:
+        yield reader
 
 
 def test_service_keeps_its_address_in_a_move(tutorial: Tutorial) -> None:
