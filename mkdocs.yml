@@ -73,7 +73,6 @@ nav:
       - lxd-differences.md
   - Developing:
       - architecture.md
-      - overlay-design.md
       - known-gaps.md
       - lab.md
       - release-check.md

@@ -1,1 +1,1 @@
-"""Kill a member's protected containers when its lease expires (doc/failover.md, "Design")."""
+"""Kill a member's protected containers when its lease expires (node/failover/DESIGN.md)."""

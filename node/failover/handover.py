@@ -1,4 +1,4 @@
-"""Fail over one group of instances while their member may still be running (doc/failover.md, "Handovers")."""
+"""Fail over one group of instances while their member may still be running (node/failover/DESIGN.md)."""
 
 import uuid
 from collections.abc import Collection

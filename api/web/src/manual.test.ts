@@ -3,7 +3,7 @@ import { PAGES, anchorOf, helpFor, resolve } from "./manual";
 import { groupsOf } from "./settings";
 
 test.each([
-  ["index", "failover.md#leases", "failover", "#leases"],
+  ["index", "failover.md#on-ceph", "failover", "#on-ceph"],
   ["reference/commands", "../storage.md", "storage", ""],
   ["storage", "#pools", "storage", "#pools"],
   ["web-ui", "../api/DESIGN.md", undefined, ""],

@@ -1,1 +1,1 @@
-"""The data path of overlay networks on one host. See doc/overlay-design.md."""
+"""The data path of overlay networks on one host. See node/networks/DESIGN.md."""

@@ -1,1 +1,1 @@
-"""The lease without which this member does not run protected instances (doc/failover.md, "Leases")."""
+"""The lease without which this member does not run protected instances (node/failover/DESIGN.md)."""

@@ -1,4 +1,4 @@
-"""The lease protocol, without I/O, so that the Raft simulation runs it too (doc/failover.md, "Leases")."""
+"""The lease protocol, without I/O, so that the Raft simulation runs it too (node/failover/DESIGN.md)."""
 
 import msgspec
 

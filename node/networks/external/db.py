@@ -1,6 +1,6 @@
 """Transaction functions that reserve external addresses and pass them between members.
 
-doc/external-addresses.md, "Design", explains why two members never answer for one address.
+node/networks/DESIGN.md, "External addresses", explains why two members never answer for one address.
 """
 
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""Take, keep and release this member's external addresses (doc/external-addresses.md, "Design")."""
+"""Take, keep and release this member's external addresses (node/networks/DESIGN.md, "External addresses")."""
 
 import dataclasses
 import math
