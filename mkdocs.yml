@@ -40,7 +40,7 @@ nav:
       - compose.md
       - virtual-machines.md
       - cloud-init.md
-      - docker.md
+      - docker-in-a-container.md
       - other-clients.md
       - backups-and-moves.md
       - trash.md

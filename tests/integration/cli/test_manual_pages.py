@@ -104,12 +104,11 @@ def test_backups_and_moves(cluster: Cluster, image: bytes, tmp_path: Path) -> No
     alpha = form(cluster, 2, image)
     add_remote(cluster)
     before = {
-        "umask 077": """
+        "lxc export web": """
             lxc storage volume create default data --target alpha
             lxc launch bb web --target alpha
             echo ID=busybox | lxc file push - web/etc/os-release
         """,
-        "lxc import containers/": "cd backup-*",
         "incus move": """
             lxc stop --force web
             lxc move web --target alpha

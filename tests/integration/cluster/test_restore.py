@@ -47,7 +47,7 @@ def form(hosts: Cluster, size: int) -> None:
 
 def back_up(member: Daemon, cwd: Path, status: int = 0) -> Path:
     """Run the manual's backup script, and return the directory that it has written."""
-    [script] = code_blocks("backups-and-moves.md", "Back up")
+    [script] = code_blocks("backups-and-moves.md", "Export everything")
     shell(member, cwd, script, status=status)
     [backup] = cwd.glob("backup-*")
     assert (backup / "INCOMPLETE").exists() == bool(status)
