@@ -18,23 +18,18 @@ validation:
   anchors: warn
 nav:
   - index.md
-  - tutorial.md
+  - Getting started:
+      - concepts.md
+      - tutorial.md
+      - coming-from-proxmox.md
+      - coming-from-docker.md
+      - migrating-from-lxd.md
   - Setting up:
       - installation.md
       - clustering.md
-      - failover.md
-      - storage.md
-      - networking.md
-      - overlays.md
-      - external-addresses.md
-      - authentication.md
-      - single-sign-on.md
-      - acme.md
-      - access.md
-      - projects.md
-      - migrating-from-lxd.md
-      - maas.md
-  - Using instances:
+      - web-ui.md
+      - command-line.md
+  - Instances:
       - instance-configuration.md
       - application-containers.md
       - compose.md
@@ -42,24 +37,37 @@ nav:
       - cloud-init.md
       - docker-in-a-container.md
       - other-clients.md
-      - backups-and-moves.md
-      - trash.md
-      - operations.md
-  - Operating:
-      - command-line.md
-      - web-ui.md
-      - monitoring.md
-      - notifications.md
+  - Storage and networks:
+      - storage.md
+      - networking.md
+      - overlays.md
+      - external-addresses.md
+      - maas.md
+  - Protecting services:
+      - failover.md
       - offsite-backups.md
-      - performance.md
-      - troubleshooting.md
+      - trash.md
+      - backups-and-moves.md
+  - Teams and access:
+      - access.md
+      - projects.md
+      - authentication.md
+      - single-sign-on.md
+      - acme.md
+      - threat-model.md
+  - Operating:
+      - notifications.md
+      - monitoring.md
       - maintenance.md
       - upgrades.md
       - events.md
+      - operations.md
+      - performance.md
+  - Failures:
+      - troubleshooting.md
+      - full-disk.md
       - recovery.md
       - lost-cluster.md
-      - full-disk.md
-      - threat-model.md
   - Reference:
       - reference/configuration.md
       - reference/commands.md
