@@ -17,12 +17,10 @@ from tests.harness.daemons import Cluster, Daemon
 from tests.harness.manual import MANUAL
 from tests.harness.restricted import Client
 from tests.harness.source_tutorial import source_tutorial
-from tests.harness.tutorial import NETWORK, Tutorial
+from tests.harness.tutorial import NETWORK, SERVERS, Tutorial
 
 _INSTANCES = {"web": ("m1", "Public website"), "db": ("m2", "Orders database"), "cache": ("m3", "Session cache")}
 _PROTECTED = ("web", "db")
-_CHART_MILLISECONDS = 6000
-"""The time in which the charts of an instance get some samples."""
 _MORE_INSTANCES = """
     lxc launch distros:debian/12 db --target alpha
     lxd-node protect db
@@ -52,7 +50,7 @@ def take_all(ui: Ui, paths: list[str], directory: Path) -> None:
     for number, path in enumerate(paths):
         ui.go(path)
         if path == "/instances/web":
-            ui.page.wait_for_timeout(_CHART_MILLISECONDS)
+            ui.page.wait_for_timeout(6000)  # The charts need some samples.
         name = re.sub(r"\W+", "-", path)[:32]
         for size in (PHONE, LAPTOP):
             ui.resize(size)
@@ -70,9 +68,13 @@ def _save_for_manual(ui: Ui, name: str, height: int) -> None:
 
 def _take_for_manual(ui: Ui, tutorial: Tutorial, alpha: Daemon) -> None:
     """Follow the tutorial from its first launch, and save the pictures that it and the README show."""
-    tutorial.follow("Launch a web server", "Move it")
+    tutorial.follow("Launch a web server", "Protect it")
+    for server in SERVERS:  # An external address without a gateway is reported, so the workstation acts as one.
+        tutorial.run(server, f"ip route add default via {NETWORK}.{len(SERVERS) + 1}")
+    tutorial.follow("Protect it", "Move it")
     ui.go("/instances/web")
-    ui.page.wait_for_timeout(_CHART_MILLISECONDS)
+    ui.see("A forward of overlay0")
+    ui.see(" old, on ")
     _save_for_manual(ui, "instance", 800)
 
     tutorial.run("alpha", _MORE_INSTANCES)
@@ -88,7 +90,7 @@ def _take_for_manual(ui: Ui, tutorial: Tutorial, alpha: Daemon) -> None:
     failover.wait_protected(alpha, "web", 120)
     ui.load("/home")
     ui.see("The checks found")
-    _save_for_manual(ui, "failover", 640)
+    _save_for_manual(ui, "failover", 840)
 
 
 @contextmanager
