@@ -351,7 +351,8 @@ class Networks(ResourceReconciler[Network]):
             dynamic = leases.read(self._bridge(_bridge_record(view, name)).directory)
         except DriverError as error:
             raise Invalid(str(error)) from None
-        await self._write_hosts()
+        async with self._dnsmasq_lock:
+            await self._static_leases.update(self._node.log, self.held_addresses())
         hosts = self._static_leases.networks[name].by_hwaddr
 
         def is_listed(lease: Lease) -> bool:

@@ -4,7 +4,7 @@ This runs on every member after every change of an instance, so it reads and wri
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Container, Iterable, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 import msgspec
@@ -13,6 +13,7 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.network import dnsmasq
 from lxdnode.drivers.network.dnsmasq import StaticLease
+from lxdnode.drivers.network.leases import Lease
 from lxdnode.drivers.network.network import Network as Bridge
 from lxdnode.node.instances.records import INSTANCES, STOPPED, ChangedInstances, Expanded, expand
 from lxdnode.node.networks.used_by import HeldAddresses, Nic, nics_of
@@ -184,24 +185,28 @@ def needs_reload(obsolete: Collection[StaticLease], total: int, clients: Contain
     )
 
 
+async def _dynamic_leases(bridge: Bridge) -> Sequence[Lease]:
+    return (await trio.to_thread.run_sync(bridge.dhcp_server)).leases
+
+
 class LeaseWriter:
     """Keeps the dnsmasq of one bridge in line with its `NetworkLeases`. Calls must not overlap with their update.
 
-    It gets the NICs that can ask it for an address, and all static addresses, so that those are free after a move.
+    It gets the NICs that have or can ask for one of its addresses, and all static addresses, to keep them free.
     """
 
     def __init__(self, leases: NetworkLeases) -> None:
         self._leases = leases
         self._written: dict[str, list[StaticLease]] = {}
         """The leases in dnsmasq's files, by label."""
-        self._withheld: set[StaticLease] = set()
-        """The leases that were written without an address that another project is using."""
+        self._waiting: set[StaticLease] = set()
+        """The leases whose address another project or a running instance is using. Each pass tries them again."""
         self._obsolete: set[StaticLease] = set()
         """The leases that dnsmasq has read from files that have changed since."""
 
     async def start(self, view: View, bridge: Bridge) -> None:
         """Start or update a bridge, and replace all of its static leases."""
-        wanted = await self._wanted(view, bridge, self._leases.by_label)
+        wanted = await self._wanted(view, bridge, self._leases.by_label, await _dynamic_leases(bridge))
         await bridge.start([lease for leases in wanted.values() for lease in leases])
         self._written = wanted
         self._obsolete.clear()
@@ -211,12 +216,12 @@ class LeaseWriter:
         changed = self._leases.changed
         if not changed:
             return
-        changed |= self._withheld
-        self._withheld = set()
+        changed |= self._waiting
+        self._waiting = set()
         labels = set(map(_label, changed))
-        wanted = await self._wanted(view, bridge, labels)
+        dynamic = await _dynamic_leases(bridge)
+        wanted = await self._wanted(view, bridge, labels, dynamic)
         await self._write(bridge, {label: wanted.get(label, []) for label in labels})
-        dynamic = (await trio.to_thread.run_sync(bridge.dhcp_server)).leases
         running = {address for network, address in held if network == bridge.name}
         is_starting = any(lease.hwaddr in running for lease in changed)
         clients = running | {lease.hwaddr for lease in dynamic}
@@ -224,12 +229,17 @@ class LeaseWriter:
         if needs_reload(self._obsolete, tolerated, clients, is_starting=is_starting):
             dnsmasq.reload(bridge.directory)
             self._obsolete.clear()
-        # dnsmasq would withhold a static address for as long as a stopped instance has leased it.
-        owners = {ip: one.hwaddr for leases in wanted.values() for one in leases for ip in (one.ipv4, one.ipv6)}
-        displaced = {one.hwaddr for one in dynamic if owners.get(one.address, one.hwaddr) != one.hwaddr} - running
         known = self._leases.by_hwaddr
-        removed = {lease.hwaddr for lease in changed if lease.hwaddr not in known}
-        if stale := (removed & clients) | {hwaddr for hwaddr in displaced if hwaddr in known}:
+        stale = {lease.hwaddr for lease in changed if lease.hwaddr not in known} & clients
+        # dnsmasq withholds a static address for as long as another instance has leased it.
+        owners = {ip: one for leases in wanted.values() for one in leases for ip in (one.ipv4, one.ipv6)}
+        for lease in dynamic:
+            if (owner := owners.get(lease.address)) and owner.hwaddr != lease.hwaddr:
+                if lease.hwaddr in running:
+                    self._waiting.add(owner)
+                elif lease.hwaddr in known:
+                    stale.add(lease.hwaddr)
+        if stale:
             await bridge.release_leases(stale)
         changed.clear()
 
@@ -246,28 +256,30 @@ class LeaseWriter:
             else:
                 del self._written[label]
 
-    async def _wanted(self, view: View, bridge: Bridge, labels: Iterable[str]) -> dict[str, list[StaticLease]]:
+    async def _wanted(
+        self, view: View, bridge: Bridge, labels: Iterable[str], dynamic: Sequence[Lease]
+    ) -> dict[str, list[StaticLease]]:
         """Return the leases that dnsmasq needs for some labels, without the labels that need none."""
         needs_all = bridge.serves_other_hosts
+        clients = {lease.hwaddr for lease in dynamic}
         needed = [
             lease
             async for label in Sliced(list(labels))
             for lease in self._leases.by_label.get(label, ())
-            if needs_all or lease.hwaddr in self._leases.local or _reserves_address(lease)
+            if needs_all or lease.hwaddr in self._leases.local or lease.hwaddr in clients or _reserves_address(lease)
         ]
         wanted: dict[str, list[StaticLease]] = {}
-        async for lease, allowed in Sliced(zip(needed, await self._allowed(view, bridge, needed), strict=True)):
+        async for lease, allowed in Sliced(zip(needed, self._allowed(view, dynamic, needed), strict=True)):
             wanted.setdefault(_label(lease), []).append(allowed)
             if allowed != lease:
-                self._withheld.add(lease)
+                self._waiting.add(lease)
         return wanted
 
-    async def _allowed(self, view: View, bridge: Bridge, leases: list[StaticLease]) -> Iterable[StaticLease]:
+    def _allowed(self, view: View, dynamic: Sequence[Lease], leases: list[StaticLease]) -> Iterable[StaticLease]:
         """Drop the static addresses with which a restricted project would take a lease from another project."""
         if not any(map(_reserves_address, leases)):
             return leases
         restricted = {project.name for _id, project in view.all(PROJECTS) if is_restricted(project)}
-        dynamic = (await trio.to_thread.run_sync(bridge.dhcp_server)).leases if restricted else ()
         known = self._leases.by_hwaddr
         holders = {one.address: split_qualified(known[one.hwaddr].name)[0] for one in dynamic if one.hwaddr in known}
 
@@ -280,9 +292,9 @@ class LeaseWriter:
 
     async def check_not_leased(self, view: View, bridge: Bridge, nic: Nic) -> None:
         """Raise DriverError if a restricted project's NIC has a static address that another project leases."""
-        if (lease := lease_of(nic)) is None:
+        if (lease := lease_of(nic)) is None or not _reserves_address(lease):
             return
-        [allowed] = await self._allowed(view, bridge, [lease])
+        [allowed] = self._allowed(view, await _dynamic_leases(bridge), [lease])
         if allowed != lease:
             address = lease.ipv4 if allowed.ipv4 != lease.ipv4 else lease.ipv6
             raise DriverError(

@@ -148,7 +148,7 @@ def main() -> int:
     """Return 0 if no request costs more than `TARGET` times as much in the large cluster as in the small one."""
     parser = argparse.ArgumentParser(prog="scripts/bench changes", description=__doc__)
     parser.add_argument("--instances", type=int, nargs=2, default=[100, 10_000], help="(default: 100 10000)")
-    parser.add_argument("--rounds", type=int, default=3, help="(default: 3)")
+    parser.add_argument("--rounds", type=int, default=4, help="(default: 4)")
     parser.add_argument("--out", type=Path, help="directory for changes.json")
     options = parser.parse_args()
     results = Results(lambda: 0.0)

@@ -65,6 +65,20 @@ def test_static_lease_belongs_to_running_container(cluster: Cluster, create: Cre
     assert "of z-copy" in start(api, "original")
 
 
+def test_changes_of_stopped_containers_reach_dnsmasq_by_their_start(cluster: Cluster, create: Create) -> None:
+    api = cluster[2]
+    for name in ("idle1", "idle2", "heir"):  # With fewer entries than obsolete ones, dnsmasq would reload at once.
+        create(name, NIC)
+    create("deleted", NIC | {"ipv4.address": "10.95.0.19"})
+    within(10, "the address is reserved", (cluster[1].directory / "networks/lxdbr0/dnsmasq.hosts/deleted").exists)
+    api.lxc("delete", "deleted")
+    api.lxc("config", "device", "set", "heir", "eth0", "ipv4.address=10.95.0.19")
+    api.lxc("rename", "heir", "renamed")
+    api.lxc("start", "renamed")
+    assert lease(api, "renamed") == "10.95.0.19"
+    assert b"10.95.0.19" in api.lxc("exec", "renamed", "--", "nslookup", "-type=a", "renamed.lxd", "10.95.0.1").stdout
+
+
 @pytest.mark.release
 def test_running_container_cannot_be_given_address_in_use(cluster: Cluster, create: Create) -> None:
     api = cluster[2]

@@ -2,6 +2,7 @@
 
 import random
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -19,6 +20,8 @@ from lxdnode.raft.fsm import state
 from lxdnode.raft.node import RaftNode
 from tests.harness.raft.cluster import change
 from tests.harness.raft.transactions import member_put
+
+LEASED = "00:16:3e:00:00:09"
 
 
 async def store_with(names: str, directory: Path, nursery: trio.Nursery) -> Store:
@@ -143,7 +146,10 @@ async def test_random_changes_give_the_files_of_a_fresh_start(tmp_path: Path, nu
 
 @pytest.mark.parametrize(
     ("config", "names"),
-    [({}, {"local", "static"}), ({"bridge.external_interfaces": "eth1"}, {"local", "static", "remote"})],
+    [
+        ({}, {"local", "moved", "static"}),
+        ({"bridge.external_interfaces": "eth1"}, {"local", "moved", "static", "remote"}),
+    ],
 )
 async def test_dnsmasq_gets_only_the_leases_that_it_needs(
     tmp_path: Path, config: dict[str, str], names: set[str]
@@ -152,7 +158,9 @@ async def test_dnsmasq_gets_only_the_leases_that_it_needs(
     leases.put(StaticLease("local", "01"), is_local=True)
     leases.put(StaticLease("remote", "02"), is_local=False)
     leases.put(StaticLease("static", "03", "10.0.0.3"), is_local=False)
+    leases.put(StaticLease("moved", LEASED), is_local=False)
     bridge = bridge_in(tmp_path, **config)
+    (bridge.directory / "dnsmasq.leases").write_text(f"0 {LEASED} 10.0.0.9 old-name *\n")
     await LeaseWriter(leases).write_changes(View(state.State()), bridge, {})
     assert files_of(bridge).keys() == names
 
@@ -172,3 +180,20 @@ def test_dnsmasq_reloads_only_if_an_obsolete_lease_matters(
     obsolete: list[StaticLease], total: int, is_starting: bool, expected: bool
 ) -> None:
     assert needs_reload(obsolete, total, {"running"}, is_starting=is_starting) == expected
+
+
+async def test_lease_of_a_static_address_is_released_when_its_holder_stops(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    release = AsyncMock()
+    monkeypatch.setattr(Bridge, "release_leases", release)  # It would start a dnsmasq.
+    bridge = bridge_in(tmp_path)
+    (bridge.directory / "dnsmasq.leases").write_text(f"0 {LEASED} 10.0.0.9 holder *\n")
+    leases = NetworkLeases()
+    writer = LeaseWriter(leases)
+    leases.put(StaticLease("owner", "01", "10.0.0.9"), is_local=True)
+    for held in ({("br0", LEASED): "holder"}, {}):
+        assert not release.called
+        leases.put(StaticLease("holder", LEASED), is_local=True)
+        await writer.write_changes(View(state.State()), bridge, held)
+    release.assert_called_once_with({LEASED})
