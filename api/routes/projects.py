@@ -27,7 +27,6 @@ from lxdnode.node.projects import limits, network_restrictions, record_budget
 from lxdnode.node.projects.records import Project as Record
 from lxdnode.node.projects.records import get_project, project_names
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
-from lxdnode.node.trio_util import take_turn
 
 blueprint = ApiBlueprint("projects", __name__, needs_project=False)
 
@@ -162,13 +161,12 @@ async def show_project_state(request: ApiRequest) -> Response:
     """Get the limits of a project, and how much of each is allocated."""
     view = await request.view()
     record = get_project(view, request.arguments["name"])
-    await take_turn()
     maximums = network_restrictions.default_limits(record) | limits.configured(record)
     resources = {
         limit.replace(limits.POOL_PREFIX, "disk.", 1).removeprefix("limits."): ProjectResource(
             maximums.get(limit, -1), usage
         )
-        for limit, usage in limits.usage(view, record.name).items()
+        for limit, usage in (await compute(limits.usage, view, record.name)).items()
     }
     if (limit := record_budget.limit_of(view, record.name, budgets.RECORDS)) is not None:
         resources["database"] = ProjectResource(limit, await compute(record_budget.usage, view, record.name))

@@ -500,7 +500,8 @@ class ChangedInstances:
             known: The IDs for which the reader has data. A change that concerns all instances returns these too.
         """
         view = View(log.state)
-        keys = view.state.changed_keys(self._state, (*OWN_TABLES, PROFILES.name, *self._shared_tables))
+        before = self._state if log is self._log else view.state
+        keys = view.state.changed_keys(before, (*OWN_TABLES, PROFILES.name, *self._shared_tables))
         if log is not self._log or any(table in self._shared_tables for table, _group, _name in keys):
             self._pending.update(known, view.raw_records(INSTANCES.name, ""))
         self._pending.update(owners(keys))

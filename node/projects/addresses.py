@@ -32,7 +32,7 @@ from lxdnode.node.networks.records import FORWARDS, NETWORKS, OVERLAY, is_on_ove
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects.records import ALLOCATION_LOCKS, PROJECTS, find_project
 from lxdnode.node.projects.restrictions import is_restricted
-from lxdnode.node.store.tables import Marker, Tx, View
+from lxdnode.node.store.tables import REFS, Marker, Tx, View
 
 _IP_KEYS = ("ipv4.address", "ipv6.address", "ipv4.routes", "ipv6.routes")
 _ANY_RANGE = "range"
@@ -99,7 +99,11 @@ def _index_entries(view: View, id: str, instance: Instance) -> Iterator[tuple[st
     status = view.get(STATUS, id) or Status()
     generated = ({"hwaddr": value} for key, value in status.volatile.items() if key.endswith(".hwaddr"))
     allocated = (allocation.addresses for allocation in status.allocations.values())
-    return ((key, id, 1) for key in _index_keys([*instance.devices.values(), *generated, *allocated]))
+    return ((key, id, 1) for key in _index_keys([*_nics(instance.devices), *generated, *allocated]))
+
+
+def _nics(devices: Devices) -> list[dict[str, str]]:
+    return [device for device in devices.values() if device.get("type") == "nic"]
 
 
 def _index_keys(devices: Iterable[Mapping[str, str]]) -> set[str | Subnet]:
@@ -114,7 +118,8 @@ def _possible_holders(view: View, addresses: Iterable[str | Subnet]) -> Iterator
     keys = {*addresses, _ANY_RANGE}
     ids = {id for key in keys for id in _by_address.get(view, key)}
     for profile_id, profile in view.all(PROFILES):
-        if keys & _index_keys(profile.devices.values()):
+        is_used = view.raw_records(REFS.name, PROFILES.reference(profile_id))
+        if is_used and keys & _index_keys(_nics(profile.devices)):
             ids.update(profile_users(view, profile_id))
     return ((id, instance) for id in sorted(ids) if (instance := view.get(INSTANCES, id)))
 

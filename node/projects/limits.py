@@ -160,9 +160,10 @@ def _of_other_objects(view: View, project: str, without: Collection[str] = ()) -
 def _shape(instance: Instance) -> Hashable:
     """Return a value that instances have in common only if they are in one project and allocate the same."""
     own = tuple(instance.config.get(key) for key in (*_SUMS, _ENFORCE))
-    # Another device matters only by its name, with which it may replace the root disk of a profile.
-    devices = tuple((name, is_root(device) and repr(device)) for name, device in instance.devices.items())
-    return instance.project, instance.type, instance.pool, own, devices, *instance.profiles
+    roots = repr(list(filter(is_root, instance.devices.values())))
+    # If several profiles have a root disk, the names of the instance's devices decide which one is not replaced.
+    names = tuple(instance.devices) if len(instance.profiles) > 1 else ()
+    return instance.project, instance.type, instance.pool, own, roots, names, *instance.profiles
 
 
 _shapes_by_project = InstanceIndex[str, Hashable](lambda _view, _id, one: [(one.project, _shape(one), 1)])

@@ -65,7 +65,7 @@ class Scheduler:
 
     async def _jobs_for(self, ids: Collection[str]) -> AsyncIterator[Job]:
         async for id in Sliced(ids):
-            if (status := self._node.store.view().get(STATUS, id)) and (cursor := status.schedule):
+            if (instance := self._local_instance(id)) and (cursor := instance.status.schedule):
                 await snapshot_keys.find_next_due(cursor.schedule, id, cursor.done_until)  # Cached for the calls below.
             instance = self._local_instance(id)
             jobs = [job for job in self._jobs_of(instance) if job.due < math.inf] if instance else []
