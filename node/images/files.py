@@ -8,7 +8,9 @@ import hashlib
 import os
 import shutil
 import uuid
+from collections import deque
 from collections.abc import AsyncIterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,13 +20,12 @@ from typing import Self
 import trio
 
 from lxdnode.drivers.linux import large_files
+from lxdnode.drivers.linux.bulk_pipes import BULK_SIZE
 from lxdnode.drivers.linux.fsync import start_writeback
 from lxdnode.node.errors import NodeError
 from lxdnode.node.projects.uploads import Upload
 from lxdnode.node.trio_util import unwrap_exception_groups
 
-_BLOCK = 1 << 20
-"""Bytes hashed and written per worker thread call. The thread handoff costs as much as hashing 256 KiB."""
 PARTS = ("metadata", "rootfs")
 _SUFFIX = {"metadata": "", "rootfs": ".rootfs"}
 
@@ -64,11 +65,33 @@ def remove(directory: Path, fingerprint: str) -> None:
         large_files.unlink(directory / f"{fingerprint}{_SUFFIX[part]}")
 
 
+class _BackgroundHash:
+    """SHA-256 in a thread of its own, because hashing a block takes as long as receiving and writing the next one.
+
+    The thread needs no cancellation: it has at most two blocks, uses no file, and ends with this object. Methods block.
+    """
+
+    def __init__(self) -> None:
+        self._hash = hashlib.sha256()
+        self._thread = ThreadPoolExecutor(1)
+        self._pending: deque[Future[None]] = deque()
+
+    def update(self, block: bytearray) -> None:
+        """Queue a block that will not change, and wait until the one before it is hashed."""
+        self._pending.append(self._thread.submit(self._hash.update, block))
+        if len(self._pending) > 1:
+            self._pending.popleft().result()
+
+    def hexdigest(self) -> str:
+        """Return the hash of all blocks."""
+        return self._thread.submit(self._hash.hexdigest).result()
+
+
 class IncomingImage:
     """Temporary files for an image that is being received.
 
-    Call `write` for each chunk in the order of the parts, then `finish` and `publish`. A worker thread hashes and
-    writes the data. Unpublished files are removed when the `async with` block exits or a `received` block fails.
+    Call `write` for each chunk in the order of the parts, then `finish` and `publish`. Worker threads hash and
+    write the data. Unpublished files are removed when the `async with` block exits or a `received` block fails.
     Between those two blocks, the files wait for the import operation.
     """
 
@@ -85,16 +108,13 @@ class IncomingImage:
         self._upload = upload
         self._size = 0
         self._stem = f".incoming-{uuid.uuid4()}"
-        self._hash = hashlib.sha256()
+        self._hash = _BackgroundHash()
         self._open: dict[str, int] = {}
         self._buffer = bytearray()
         self._part = PARTS[0]
+        self.fingerprint = ""
+        """The SHA-256 hash of all parts in order, after `finish`."""
         directory.mkdir(mode=0o700, exist_ok=True)
-
-    @property
-    def fingerprint(self) -> str:
-        """The SHA-256 hash of all parts in order. It is final after `finish`."""
-        return self._hash.hexdigest()
 
     @property
     def files(self) -> ImageFiles:
@@ -139,7 +159,7 @@ class IncomingImage:
             await self._flush()
             self._part = part
         self._buffer += chunk
-        if len(self._buffer) >= _BLOCK:
+        if len(self._buffer) >= BULK_SIZE:
             await self._flush()
 
     async def finish(self) -> ImageFiles:
@@ -155,6 +175,7 @@ class IncomingImage:
             async with trio.open_nursery() as nursery:
                 for descriptor in self._open.values():
                     nursery.start_soon(trio.to_thread.run_sync, os.fdatasync, descriptor)
+                self.fingerprint = await trio.to_thread.run_sync(self._hash.hexdigest)
                 yield self.files
 
     async def _flush(self) -> None:
@@ -174,7 +195,7 @@ class IncomingImage:
         left = memoryview(block)
         while left:
             left = left[os.write(self._open[part], left) :]
-        if len(block) >= _BLOCK:  # The disk works while this block is hashed and the next one arrives.
+        if len(block) >= BULK_SIZE:  # The disk works while this block is hashed and the next one arrives.
             start_writeback(self._open[part])
         self._hash.update(block)
 
