@@ -116,7 +116,7 @@ class LxcDriver:
         await self.validate(instance.config)
 
     def check_host(self, instance: Expanded) -> None:
-        image_requirements.check_container(instance.config, cgroup.detect())
+        image_requirements.check_container(instance.config, self._runtime.layout)
 
     async def start(self, instance: Expanded, spec: StartSpec, supervise: Supervise) -> ContainerHandle:
         id = instance.id
