@@ -6,7 +6,7 @@ Quotas need a file system that enforces project quotas. Existing data is never o
 
 import os
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import ClassVar, TypeVar
 
@@ -60,7 +60,7 @@ class Dir(Driver):
     def capabilities(self) -> Capabilities:
         return Capabilities(quotas=project_quota.is_enforced(self.mount_point))
 
-    @property
+    @cached_property
     def source(self) -> Path:
         """The directory that holds the pool's data."""
         given = self.config.get("source", "")
@@ -138,6 +138,8 @@ class Dir(Driver):
 
     @property
     def is_mounted(self) -> bool:
+        if self.source == self.mount_point:
+            return self.source.exists()
         return self.source.exists() and self.mount_point.exists() and self.mount_point.samefile(self.source)
 
     async def resources(self) -> Resources:
