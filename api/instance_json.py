@@ -33,7 +33,7 @@ from lxdnode.node.store.tables import View
 from lxdnode.node.timeutil import ZERO_TIME, to_datetime
 
 _encoder = msgspec.json.Encoder()
-_Key = tuple[int, ...]
+_Key = tuple[object, ...]
 
 
 @dataclass(frozen=True)
@@ -100,7 +100,8 @@ def _key(view: View, id: str, instance: InstanceRecord, live_state: LiveState) -
     profiles = (view.revision(PROFILES, profile) for profile in instance.profiles)
     member = view.revision(MEMBERS, str(instance.member))
     own = (view.revision(INSTANCES, id), view.revision(STATUS, id), view.revision(FAILURES, id), member)
-    return (*own, STATUS_CODES[live_state.state(view, id)], live_state.stored.get(id, -1), *profiles)
+    live = (instance.member in live_state.members, live_state.states.get(id), live_state.stored.get(id))
+    return (*own, *live, *profiles)
 
 
 def render_instance(view: View, instance: Expanded, live_state: LiveState, grants: Grants) -> Instance:
