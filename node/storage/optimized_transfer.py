@@ -3,15 +3,15 @@
 Data that an instance shares with its snapshots is sent only once. The formats belong to the drivers.
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import archive
+from lxdnode.drivers.storage import archive, fsutil
 from lxdnode.drivers.storage.base import Freezer, Kind
 from lxdnode.drivers.storage.block_volume_files import set_in_place, size_of
 from lxdnode.drivers.storage.registry import STREAM_FORMATS, needs_trust
@@ -24,9 +24,12 @@ from lxdnode.node.storage.import_checks import CheckpointValidator, validate_vol
 from lxdnode.node.storage.instance_snapshots import instance_volumes
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.transfer import copy
+from lxdnode.node.trio_util import run_until
 
 _MAX_STREAMS, _MAX_NAME_BYTES = 2000, 255
 """Maximum number of streams in a backup, since tar gets all names at once, and maximum file name length in bytes."""
+SYNC_SIZE = 64 << 20
+"""Bytes of a stream after which `consume_and_sync` flushes."""
 
 
 class OptimizedTransfer:
@@ -127,8 +130,11 @@ class OptimizedTransfer:
             checkpoint_validators: Checkpoint validators by snapshot name. Checkpoints without a validator are deleted.
         """
         volumes = _history(name, [snapshot.name for snapshot in sink.header.snapshots], size)
+        driver = self._pools.driver(pool)
 
         async def fetch(subvolume: Subvolume, consume: Consumer) -> None:
+            if driver.capabilities.subvolumes:  # ZFS writes its data within seconds by itself.
+                consume = partial(consume_and_sync, driver.mount_point, consume)
             await sink.receive_stream(volumes[subvolume.snapshot].name, consume)
 
         async with self._serialize_copies(pool, sink.header.snapshots):
@@ -167,6 +173,34 @@ class OptimizedTransfer:
         for driver in self._pools.mounted_drivers():
             with log_recovery_errors(pool=driver.pool):
                 await driver.delete_leftovers()
+
+
+async def consume_and_sync(path: Path, consume: Consumer, chunks: AsyncIterator[bytes]) -> None:
+    """Pass a stream to a consumer, and meanwhile flush the file system of `path`, so that the final sync is short.
+
+    The kernel would leave the disk idle for half a minute. Rejected: a timer, which would keep flushing the data of the
+    pool's other instances during a slow transfer.
+    """
+    is_due = trio.Event()
+
+    async def counted() -> AsyncGenerator[bytes, None]:
+        size = 0
+        async for chunk in chunks:
+            yield chunk
+            size += len(chunk)
+            if size >= SYNC_SIZE:
+                size = 0
+                is_due.set()
+
+    async def keep_syncing() -> None:
+        nonlocal is_due
+        while True:
+            await is_due.wait()
+            is_due = trio.Event()
+            await fsutil.sync(path)
+
+    async with aclosing(counted()) as stream:
+        await run_until(partial(consume, stream), keep_syncing)
 
 
 def _history(name: str, snapshots: Sequence[str], size: str = "") -> History:
