@@ -52,14 +52,14 @@ def test_copies_are_spread_over_failure_domains(cluster: Cluster) -> None:
 def test_failed_copy_is_reported_and_retried(cluster: Cluster) -> None:
     def warnings() -> list[str]:
         listed = cluster[1].get("/1.0/warnings?recursion=1")
-        return [one["last_message"] for one in listed if "too few" in one["type"] and one["status"] == "new"]
+        return [one["last_message"] for one in listed if "task failed" in one["type"] and one["status"] == "new"]
 
     fingerprint = import_image(cluster[1], 3, "1")
     file: Path = cluster[1].directory / "images" / fingerprint
     content = file.read_bytes()
     file.write_bytes(b"damaged")
     cluster[1].patch("/1.0", {"config": {IMAGE_COPIES: "3"}})
-    assert "has not been copied to m" in within(30, "a warning appears", warnings)[0]
+    assert f"Failed to replicate image {fingerprint}" in within(30, "a warning appears", warnings)[0]
     file.write_bytes(content)
     wait_for_copies(cluster, fingerprint, 3)
     within(30, "the warning is resolved", lambda: not warnings())
