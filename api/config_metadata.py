@@ -5,6 +5,7 @@ from functools import cache
 from typing import Any
 
 from lxdnode.drivers.config import Key, Table
+from lxdnode.drivers.devices.nic.keys import NIC_TYPES, is_key_of
 from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from lxdnode.drivers.network.external import balancing
 from lxdnode.drivers.network.keys import MACVLAN, NETWORK, OVERLAY, PHYSICAL
@@ -73,6 +74,25 @@ def describe_key(entity: Entity, key: Key) -> dict[str, str]:
     return {name: value for name, value in fields.items() if value}
 
 
+def _device_variants(configs: dict[str, Any]) -> dict[str, Any]:
+    """Return the device entities that LXD does not name after a `type`, from those in `configs` that are.
+
+    LXD-UI shows a field for each key, so those that select the variant or are patterns are omitted, as in LXD.
+    Our web UI tells a variant from a device type by the absence of `type`.
+    """
+
+    def keys(kind: str) -> list[dict[str, Any]]:
+        entries = configs[f"device-{kind}"]["device-conf"]["keys"]
+        return [entry for entry in entries if entry.keys().isdisjoint(("type", "nictype", "gputype", "user.*"))]
+
+    variants = {
+        **{f"nic-{kind}": [entry for entry in keys("nic") if is_key_of(kind, *entry)] for kind in NIC_TYPES},
+        "gpu-physical": keys("gpu"),
+        "unix-usb": keys("usb"),
+    }
+    return {f"device-{name}": {"device-conf": {"keys": entries}} for name, entries in variants.items()}
+
+
 @cache
 def describe_all() -> dict[str, Any]:
     """Return all keys in LXD's format: `configs.ENTITY.GROUP.keys` is a list of objects with one key each."""
@@ -97,4 +117,4 @@ def describe_all() -> dict[str, Any]:
         }
         for kind, definitions in ENTITLEMENTS.items()
     }
-    return {"configs": configs, "entities": entities}
+    return {"configs": configs | _device_variants(configs), "entities": entities}

@@ -91,3 +91,9 @@ test("a separate copy has no volumes, ports or static addresses", () => {
   const none = { type: "none" };
   expect(settings.separateDevices(devices)).toEqual({ data: none, http: none, eth0: { type: "nic" } });
 });
+
+test("variants of a device are not offered as types", () => {
+  const entity = (key: string) => ({ "device-conf": { keys: [{ [key]: {} }] } });
+  const configs = { server: {}, "device-unix-char": entity("type"), "device-unix-usb": entity("vendorid") };
+  expect(settings.deviceTypes(configs)).toEqual(["unix-char"]);
+});

@@ -1,6 +1,6 @@
 /** Translate between an instance's keys and devices and what its forms show: sizes, volumes, ports and variables. */
 
-import type { Config, Devices, Instance, Named, Volume } from "./api/types";
+import type { Config, Devices, Instance, Metadata, Named, Volume } from "./api/types";
 import { isTrue } from "./rights";
 
 export type Profile = Named & { devices: Devices };
@@ -8,6 +8,12 @@ export type Workload = "container" | "application" | "vm";
 
 export const workloadOf = ({ type, config }: Pick<Instance, "type" | "config">): Workload =>
   type === "virtual-machine" ? "vm" : config["image.type"] === "oci" ? "application" : "container";
+
+/** Return the values of a device's `type`. Entities without that key, such as "device-nic-bridged", are variants. */
+export const deviceTypes = (configs: Metadata["configs"]): string[] =>
+  Object.entries(configs)
+    .filter(([, groups]) => groups["device-conf"]?.keys.some((entry) => "type" in entry))
+    .map(([entity]) => entity.replace("device-", ""));
 
 /** Return whether a project's restrictions permit what its key `restricted.FEATURE` governs. */
 export const permits = (project: Config | undefined, feature: string) =>

@@ -269,6 +269,17 @@ def unused(device: Device) -> list[str]:
     return [key for key in keys if not device.get(f"maas.subnet.{key.removesuffix('.address')}")]
 
 
+def is_key_of(kind: str, key: str) -> bool:
+    """Return whether a NIC key can have an effect on the given `nictype`."""
+    if key == "network":
+        return kind in ("bridged", "macvlan", "physical")
+    if key.startswith("limits."):
+        return kind in ("bridged", "p2p", "routed")
+    if key in ACL_KEYS:
+        return kind == "bridged"
+    return kind in _ONLY_FOR.get(key, NIC_TYPES)
+
+
 def validate(device: Device) -> None:
     """Raise `ValueError` if a NIC's keys do not fit its type or each other."""
     for key in ("nictype", "parent"):

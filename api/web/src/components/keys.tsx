@@ -4,6 +4,7 @@ import { type KeyboardEvent, useId, useState } from "react";
 import { useApi } from "../api/live";
 import type { Config, Devices, KeyHelp, Metadata } from "../api/types";
 import * as urls from "../api/urls";
+import { deviceTypes } from "../instanceConfig";
 import { Input, Select, TextArea } from "./basics";
 
 export const PASSWORD = "core.trust_password";
@@ -158,7 +159,7 @@ const FIRST_KEYS: Record<string, string[]> = {
 };
 
 export function DevicesForm({ devices, onChange }: { devices: Devices; onChange: (devices: Devices) => void }) {
-  const types = Object.keys(useMetadata()).flatMap((entity) => entity.match(/^device-(.*)/)?.[1] ?? []);
+  const types = deviceTypes(useMetadata());
   const [name, setName] = useState("");
   const [type, setType] = useState("disk");
   const canAdd = name !== "" && !Object.hasOwn(devices, name);
