@@ -22,7 +22,7 @@ from lxdnode.node.exports import signing
 from lxdnode.node.images.db import check_compressor
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.records import VOLUMES_FEATURE, with_project
-from lxdnode.node.storage import backup_db
+from lxdnode.node.storage import backup_db, volumes_db
 from lxdnode.node.storage.records import VolumeBackup as Record
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 from lxdnode.node.timeutil import ZERO_TIME, expiry_seconds, to_datetime
@@ -59,6 +59,8 @@ async def create_volume_backup(request: ApiRequest) -> Response:
     if member != request.node.member:
         raise OnOtherMember(member)
     body = await request.json(VolumeBackupsPost)
+    # Incus's client would save the tarball as NAME.iso, and import that as an ISO image.
+    volumes_db.check_not_iso(volumes_db.locate(view, volume)[1], "cannot be backed up")
     if is_direct:
         backup_stream.check_unnamed(body.name)
     name = body.name or backup_db.volumes.next_name(view, volume)

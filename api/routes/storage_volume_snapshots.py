@@ -20,7 +20,7 @@ from lxdnode.node.instances import snapshot_db as instance_db
 from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects.records import VOLUMES_FEATURE
-from lxdnode.node.storage import snapshots_db
+from lxdnode.node.storage import snapshots_db, volumes_db
 from lxdnode.node.storage.records import VolumeSnapshot as Record
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.timeutil import ZERO_TIME, expiry_seconds, to_datetime
@@ -54,6 +54,7 @@ async def create_volume_snapshot(request: ApiRequest) -> Response:
     """Create a snapshot of a custom volume in a background operation."""
     body, view = await request.json(VolumeSnapshotsPost), await request.view()
     member, id = _custom(request, view)
+    volumes_db.check_not_iso(volumes_db.locate(view, id)[1], "does not support snapshots")
     if body.name:
         snapshots_db.check_name_available(view, id, body.name)
     expires_at = None if body.expires_at is None else expiry_seconds(body.expires_at)

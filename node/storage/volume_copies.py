@@ -257,6 +257,7 @@ class VolumeCopies:
         target.refresh(id)
         view, stage = self._node.store.view(), str(uuid.uuid4())
         volume = volumes_db.locate(view, id)[1]
+        volumes_db.check_not_iso(volume, "cannot be refreshed")
         if volume.content_type != (kind := target.volume.content_type):
             raise Invalid(
                 f"Cannot refresh volume '{volume.name}': its content type differs from the source's ({kind}). "

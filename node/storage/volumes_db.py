@@ -224,6 +224,7 @@ def replace(tx: Tx, pool: tuple[str, Pool], id: str, description: str, config: M
     _check_change(volume.keys_of(record.driver), volume, new)
     if new.get("snapshots.schedule") not in (None, volume.config.get("snapshots.schedule")):
         check_not_reserved(volume)
+        check_not_iso(volume, "does not support snapshots")
     changed = msgspec.structs.replace(volume, description=description, config=new)
     if changed.is_mapped != volume.is_mapped and (names := ", ".join(_running_instances(tx, record.name, volume))):
         raise Invalid(f"Cannot modify shifting with running instances using the volume: stop {names}")
@@ -278,6 +279,12 @@ def check_not_reserved(volume: Volume) -> None:
     """Raise Invalid if the daemon keeps its images or backups in a volume. They belong to all projects."""
     if volume.reserved_by:
         raise Invalid(f'Volume "{volume.name}" is used by the server: unset {volume.reserved_by} first')
+
+
+def check_not_iso(volume: Volume, refusal: str) -> None:
+    """Raise Invalid for an ISO volume, which has no snapshots, backups or refreshes. `refusal` ends LXD's message."""
+    if volume.content_type == "iso":
+        raise Invalid(with_remedy(f'Volume of content type "iso" {refusal}', "Copy the volume to a new name instead"))
 
 
 def check_mountable(volume: Volume) -> None:

@@ -260,6 +260,13 @@ def test_iso_volume_is_imported_and_keeps_its_size(api: Daemon, raw: Path) -> No
     check_disk(api.mounted / "storage-pools/default/custom/default_copied/root.img", raw)
     assert "cannot be resized" in refusal(api, "storage volume set default copied size=1GiB")
     assert "cannot be empty" in refusal(api, "storage volume create default empty --type iso")
+    for command in (
+        "snapshot default copied",
+        "set default copied snapshots.schedule=@daily",
+        f"export default copied {raw}.iso",
+        "copy default/detected default/copied --refresh",
+    ):
+        assert 'Volume of content type "iso"' in refusal(api, f"storage volume {command}")
 
 
 @pytest.mark.release
