@@ -85,7 +85,10 @@ def _external_mounts(subject: DumpTarget) -> Iterator[str]:
 
 def _console(pid: int, state: Path) -> list[str]:
     """Record the console's device in the checkpoint and return the CRIU options that mark it as external."""
-    status = os.lstat(f"/proc/{pid}/root/dev/console")
+    try:
+        status = os.lstat(f"/proc/{pid}/root/dev/console")
+    except FileNotFoundError:  # With `lxc.console.path=none`, which Incus needs for a live migration.
+        return []
     if not stat.S_ISCHR(status.st_mode):
         return []
     terminal = f"tty[{status.st_rdev:x}:{status.st_dev:x}]"

@@ -74,6 +74,19 @@ def test_stateful_start_applies_current_limits(counter: Counter) -> None:
 @pytest.mark.release
 @requires_criu
 @pytest.mark.lab
+@pytest.mark.parametrize("counter", ["unprivileged"], indirect=True)
+def test_checkpoint_needs_no_console(counter: Counter) -> None:
+    counter.api.patch(counter.url, {"config": {"raw.lxc": "lxc.console.path=none"}})
+    counter.change("restart", force=True)
+    assert counter.run("touch /dev/marker && test ! -e /dev/console") == 0
+    counter.change("stop", stateful=True)
+    counter.change("start", stateful=True)
+    assert counter.run("test -e /dev/marker") == 0
+
+
+@pytest.mark.release
+@requires_criu
+@pytest.mark.lab
 def test_a_restored_container_has_its_sysctls_and_can_reboot(counter: Counter) -> None:
     counter.api.patch(counter.url, {"config": {"linux.sysctl.net.core.somaxconn": "777"}})
     counter.change("stop", stateful=True)
