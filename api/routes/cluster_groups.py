@@ -8,6 +8,7 @@ from lxdnode.api.responses import created, empty, etag_of, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.cluster import ClusterGroup, ClusterGroupPost, ClusterGroupPut, ClusterGroupsPost
 from lxdnode.node.cluster import groups
+from lxdnode.node.errors import Invalid
 from lxdnode.node.store.tables import Tx, View
 
 blueprint = ApiBlueprint("cluster_groups", __name__, needs_project=False)
@@ -28,6 +29,7 @@ async def list_groups(request: ApiRequest) -> Response:
 async def create_group(request: ApiRequest) -> Response:
     """Create a cluster group."""
     body = await request.json(ClusterGroupsPost)
+    _refuse_config(body)
     await request.transact(lambda tx: groups.create(tx, body.name, body.description or "", body.members or []))
     return created(groups.url(body.name))
 
@@ -45,7 +47,7 @@ async def show_group(request: ApiRequest) -> Response:
 async def replace_group(request: ApiRequest) -> Response:
     """Replace a cluster group's description and members. Omitted fields become empty."""
     body = await request.json(ClusterGroupPut)
-    return await _change(request, ClusterGroupPut(body.description or "", body.members or []))
+    return await _change(request, ClusterGroupPut(body.description or "", body.members or [], body.config))
 
 
 @blueprint.api_route(
@@ -74,6 +76,8 @@ async def delete_group(request: ApiRequest) -> Response:
 
 
 async def _change(request: ApiRequest, body: ClusterGroupPut) -> Response:
+    _refuse_config(body)
+
     def change(tx: Tx) -> None:
         old = _render(tx, request.arguments["name"])
         request.check_etag(etag_of(old))
@@ -82,6 +86,12 @@ async def _change(request: ApiRequest, body: ClusterGroupPut) -> Response:
 
     await request.transact(change)
     return empty()
+
+
+def _refuse_config(body: ClusterGroupPut) -> None:
+    """Raise Invalid if a request sets a key, which Incus's client does without checking for the API extension."""
+    if any((body.config or {}).values()):
+        raise Invalid("Cluster groups have no configuration keys. Set the key on the group's members instead")
 
 
 def _render(view: View, name: str) -> ClusterGroup:

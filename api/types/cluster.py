@@ -123,10 +123,11 @@ class MemberState(msgspec.Struct):
 
 
 class ClusterGroupPut(msgspec.Struct):
-    """Request to change a cluster group."""
+    """Request to change a cluster group. `config` must be empty."""
 
     description: str | None = None
     members: list[str] | None = None
+    config: dict[str, str] | None = None
 
 
 class ClusterGroupsPost(ClusterGroupPut):
@@ -142,11 +143,12 @@ class ClusterGroupPost(msgspec.Struct):
 
 
 class ClusterGroup(msgspec.Struct):
-    """A cluster group, with the names of its members."""
+    """A cluster group, with the names of its members. `config` is always empty; Incus's client needs the field."""
 
     name: str
     description: str
     members: list[str]
+    config: dict[str, str] = {}
 
 
 class MemberRemoval(msgspec.Struct):

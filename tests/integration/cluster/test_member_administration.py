@@ -162,6 +162,10 @@ def test_evacuation_stays_in_the_cluster_group_of_the_launch(api: Daemon) -> Non
 @pytest.mark.extension("clustering_config")
 def test_groups_and_scheduler_decide_the_placement(api: Daemon) -> None:
     api.lxc("cluster", "group", "create", "fast")
+    assert api.get("/1.0/cluster/groups/fast")["config"] == {}
+    for method, path in (("POST", ""), ("PUT", "/fast"), ("PATCH", "/fast")):
+        with pytest.raises(ApiError, match="no configuration keys"):
+            api.call(method, f"/1.0/cluster/groups{path}", {"name": "other", "config": {"user.rack": "1"}})
     api.lxc("cluster", "group", "assign", "m3", "default,fast")
     api.patch(f"{MEMBERS}/m3", {"config": {"scheduler.instance": "group"}})
     api.patch(f"{MEMBERS}/m1", {"config": {"scheduler.instance": "manual"}})
