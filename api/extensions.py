@@ -344,7 +344,8 @@ ADDITIONAL = (
     Extension("security_csm", "full"),
     Extension("disk_io_bus", "full"),
     Extension("disk_io_cache", "full"),
-    Extension("instance_generation_id", "full"),
+    # LXD 5.0.2 does not know the key, and would refuse a container that is moved there with it.
+    Extension("instance_generation_id", "part", "Only virtual machines have a generation ID"),
     Extension("vm_disk_io_limits", "full"),
     Extension("server_instance_type_info", "full"),
     Extension("tpm_device_type", "part", "Only virtual machines can have a TPM"),
