@@ -84,6 +84,8 @@ _PROJECT_QUOTAS = ("drivers/storage/dir", "drivers/linux/project_quota.py")
 
 _PASSING_SUITES = (ROOT / "tests/compat/passing-suites.txt").read_text().split()
 """The functions of LXD's suite that must pass. tests/bench/results says why each of the others cannot."""
+_PASSING_INCUS_SUITES = (ROOT / "tests/compat/passing-incus-suites.txt").read_text().splitlines()
+"""The functions of Incus's suite that must pass, each as `DRIVER FUNCTION`."""
 _LONG = "release and not lab"
 _HOST = (".venv/bin/pytest", "--timeout=1800")
 _LAB = ("scripts/lab",)
@@ -319,7 +321,7 @@ PARTS = {
         short_set="bookworm",
     ),
     "peers": Part(
-        "LXD's responses, and the suites of LXD and its clients",
+        "LXD's responses, and the suites of LXD, Incus and other clients",
         (
             *_API,
             *_MIGRATION,
@@ -339,6 +341,10 @@ PARTS = {
             "scripts/compare",
             "scripts/compare migration",
             *(f"scripts/checks/suites --debian {function}" for function in _PASSING_SUITES),
+            *(
+                f"env LXD_BACKEND={driver} scripts/checks/suites --incus {function}"
+                for driver, function in map(str.split, _PASSING_INCUS_SUITES)
+            ),
         ),
         short_set="clients pylxd|compare$",
     ),
