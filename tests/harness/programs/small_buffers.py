@@ -27,7 +27,7 @@ def _shorten_intervals() -> None:
     async def run_hurried(self: tasks.TaskRunner, raft: node.RaftNode, original: Iterable[tasks.Task]) -> None:
         await run(self, raft, map(hurried, original))
 
-    tasks.TaskRunner.run = run_hurried  # type: ignore[method-assign, assignment]  # This is the patch.
+    tasks.TaskRunner.run = run_hurried  # type: ignore[assignment]  # This is the patch.
 
 
 def keep_few_results() -> None:
