@@ -126,6 +126,16 @@ def _sample(cluster: Cluster) -> Sample:
     return {name: round(value, 1) for name, value in sample.items()}
 
 
+def _sample_at_rest(cluster: Cluster) -> Sample:
+    """Wait for the cluster to rest, and return the lowest of several samples, because periodic tasks go on."""
+    time.sleep(_REST)
+    samples = []
+    for _ in range(15):
+        samples.append(_sample(cluster))
+        time.sleep(1)
+    return {name: min(sample[name] for sample in samples) for name in samples[0]}
+
+
 def _launch(via: Daemon, target: Daemon, name: str, fingerprint: str, **fields: object) -> None:
     source = {"type": "image", "fingerprint": fingerprint}
     via.post(f"/1.0/instances?target={target.name}", {"name": name, "source": source, **fields})
@@ -208,8 +218,7 @@ def _prepare(cluster: Cluster) -> str:
 def _soak(cluster: Cluster, minutes: int, interval: float, results: Results) -> bool:
     """Run the cycles, record the results, and return whether there was neither a leak nor an error."""
     fingerprint = _prepare(cluster)
-    time.sleep(_REST)
-    samples = [{"minute": 0.0, **_sample(cluster)}]
+    samples = [{"minute": 0.0, **_sample_at_rest(cluster)}]
     files, _ = _files(cluster)
     errors: list[str] = []
     durations: dict[int, float] = {}
@@ -234,8 +243,7 @@ def _soak(cluster: Cluster, minutes: int, interval: float, results: Results) -> 
         if minute >= len(samples):
             samples.append({"minute": round(minute, 1), **_sample(cluster)})
             log(json.dumps(samples[-1]))
-    time.sleep(_REST)
-    samples.append({"minute": round(minute, 1), **_sample(cluster)})
+    samples.append({"minute": round(minute, 1), **_sample_at_rest(cluster)})
     for path in sorted(_files(cluster)[0].keys() - files)[:100]:
         log(f"New since the start: {path}")
     results.values["samples"] = samples

@@ -9,7 +9,7 @@ from functools import partial
 
 from lxdnode.node import budgets, garbage_collector, tasks
 from lxdnode.raft import node
-from lxdnode.raft.fsm import state, watch
+from lxdnode.raft.fsm import dedup, state, watch
 from lxdnode.raft.storage.compaction import Limits
 
 _SPEED_UP = 30
@@ -47,6 +47,7 @@ def shrink_buffers() -> None:
     vars(node).update(Limits=partial(Limits, snapshot_entries=200, trail_entries=200))
     watch.RECENT_LIMIT = 256
     state.TRAIL_LIMIT = 256
+    dedup._BUCKETS = 64  # Each keeps its last result until it is written again.
     keep_few_results()
     _shorten_intervals()
     budgets.RESULTS = budgets.Budget("results of finished operations", 256 << 10, budgets.RESULTS.overhead)
