@@ -87,7 +87,10 @@ def _machine() -> str:
 
 def _runs() -> str:
     files = {mode: sorted((RESULTS / mode).glob("node-*.json")) for mode in MODES}
-    files |= {mode: sorted(RESULTS.glob(f"{mode}.json")) for mode in ("store", "scale", "soak", "services", "backup")}
+    files |= {
+        mode: sorted(RESULTS.glob(f"{mode}.json"))
+        for mode in ("store", "changes", "scale", "soak", "services", "backup")
+    }
     rows = (
         [f"`{mode}`", (run := load(str(paths[0])))["date"], run["commit"], run["machine"]["processor"]]
         for mode, paths in files.items()
@@ -147,6 +150,13 @@ def _scale(select: Callable[[Mapping[str, Any]], bool]) -> str:
     rows = [["Containers", *(format_figure(point["containers"]) for point in points)]]
     rows += [[title, *(format_figure(point.get(key)) for point in points)] for key, title in _SCALE_ROWS.items()]
     return format_table(["Members", *(str(point["members"]) for point in points)], rows)
+
+
+def _changes() -> str:
+    results = load("changes.json")["results"]
+    small, large = results["points"]
+    rows = ([f"`{row}`", *map(format_figure, (small[row], large[row], large[row] / small[row]))] for row in small)
+    return format_table(["CPU time", *(f"Among {count:,}" for count in results["instances"]), "Ratio"], rows)
 
 
 def _leader_loads() -> str:
@@ -238,6 +248,7 @@ _TABLES: dict[str, Callable[[], str]] = {
     "commits": _commits,
     "scale-containers": partial(_scale, lambda point: point["members"] == 3),
     "scale-members": partial(_scale, lambda point: point["containers"] in (0, 10_000)),
+    "changes": _changes,
     "leader-loads": _leader_loads,
     "soak": _soak,
     "services": _services,
