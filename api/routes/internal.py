@@ -91,13 +91,16 @@ async def replace_certificate(request: ApiRequest) -> Response:
 
 @blueprint.api_route("PUT", "/internal/shutdown", permission=Permission.ADMIN)
 async def shut_down(request: ApiRequest) -> Response:
-    """Stop this member's instances and then its daemon. The response is sent first.
+    """Stop this member's instances and then its daemon.
 
-    Running operations get `core.shutdown_timeout` minutes to finish, unless `force` is true.
+    Running operations get `core.shutdown_timeout` minutes to finish, unless `force` is true. The response comes when
+    the instances have stopped, as `incus admin shutdown` expects, or at once if `wait` is false.
     """
     if is_true(request.query.get("force")):
         request.node.shutdown_forced.set()
     request.node.shutdown.set()
+    if is_true(request.query.get("wait", "true")):
+        await request.while_connected(trio.sleep_forever)
     return empty()
 
 

@@ -81,7 +81,7 @@ def shutdown(directory: str | None, timeout: float | None, force: bool) -> None:
     with progress("stopping the instances"):
         # The socket does not show whether the daemon has exited, because it may belong to systemd.
         process = Process.open(client.request("GET", "/1.0")["environment"]["server_pid"])
-        client.request("PUT", "/internal/shutdown?force=true" if force else "/internal/shutdown")
+        client.request("PUT", f"/internal/shutdown?wait=false&force={int(force)}")
         deadline = None if timeout is None else time.monotonic() + timeout
         while client.socket.exists() and (process is None or process.alive):
             if deadline is not None and time.monotonic() >= deadline:

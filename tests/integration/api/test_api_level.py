@@ -3,6 +3,7 @@
 import json
 import uuid
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -185,10 +186,13 @@ def test_shutdown_waits_for_operations_unless_forced_or_timed_out(server: Daemon
 
     server.post("/1.0/instances", {"name": "c1", "source": {"type": "none"}})
     operation = start_operation()
-    server.put("/internal/shutdown", None)
-    within(30, "the daemon waits", is_waiting)
-    assert server.get(operation)["status"] == "Running"
-    server.delete(operation)
+    with ThreadPoolExecutor() as threads:
+        response = threads.submit(server.put, "/internal/shutdown", None)
+        within(30, "the daemon waits", is_waiting)
+        assert server.get(operation)["status"] == "Running"
+        assert not response.done()
+        server.delete(operation)
+        response.result()
     assert server.process is not None
     server.process.wait(scaled_timeout(30))
 
