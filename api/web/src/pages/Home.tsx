@@ -146,6 +146,10 @@ function AllInstances({ instances }: { instances: Instance[] }) {
     );
   };
   const idle = members?.filter((member) => !instances.some((one) => one.location === member.server_name)) ?? [];
+  const nameWithStatus = (member: Member) => {
+    const status = offline?.includes(member.server_name) ? "Offline" : member.status;
+    return status === "Online" ? member.server_name : `${member.server_name} (${status.toLowerCase()})`;
+  };
   const failoverColumn: Column<Instance> = {
     title: "Failover",
     text: failoverOf,
@@ -197,7 +201,7 @@ function AllInstances({ instances }: { instances: Instance[] }) {
       />
       {instances.length > 0 && idle.length > 0 && (
         <p className="muted">
-          {format.count(idle.length, "member")} without instances: {idle.map((one) => one.server_name).join(", ")}
+          {format.count(idle.length, "member")} without instances: {idle.map(nameWithStatus).join(", ")}
         </p>
       )}
     </div>
