@@ -121,7 +121,8 @@ def test_copy_and_its_restored_snapshot_match_the_original(site: Site, kind: str
     check(site, way, "old" if way.holds == "old" else "current", size_mib)
 
     url = f"{POOLS}/{way.pool}/volumes/custom/copy" if kind == "volume" else "/1.0/instances/copy"
-    snapshots = site.server(way).get(f"{url}/snapshots?project={way.project}")
+    listed = site.server(way).get(f"{url}/snapshots?project={way.project}")
+    snapshots = [name for name in listed if "/before-restore-" not in name]  # What a restore has overwritten.
     assert len(snapshots) == (1 if way.holds == "both" else 0)
     if snapshots:
         site.server(way).put(f"{url}?project={way.project}", {"restore": "old"})
