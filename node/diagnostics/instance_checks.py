@@ -27,7 +27,7 @@ from lxdnode.node.tasks import Task
 from lxdnode.node.trio_util import Sliced
 
 _RESTARTING = "Instance keeps restarting"
-_DOWN = "Protected instance is down"
+_DOWN = "Instance is down"
 _UNHEALTHY = "Instance is unhealthy"
 _NOT_UPDATED = "Instance update has failed"
 _OUT_OF_MEMORY = "Raise its limits.memory, or free memory on its member. "
@@ -74,9 +74,10 @@ def _finding(type: str, message: str, subject: str, selector: str, source: str =
 def _problems(view: View, id: str, instance: Instance) -> Iterator[tuple[str, str]]:
     expanded = expand(view, id)
     failure = failures.failure_of(view, expanded)
+    is_outage = failures.is_outage(view.get(FAILURES, id), failover_policy.is_requested(view, instance))
     if failure and failures.is_looping(failure):
         yield _RESTARTING, f"{failure.reason}, and is restarted again and again"
-    elif failure and failures.stays_down(failure, expanded) and failover_policy.is_requested(view, instance):
+    elif failure and failures.stays_down(failure, expanded) and is_outage:
         yield _DOWN, f"{failure.reason} (at {failure.at:%F %T} UTC)"
     if (health := view.get(HEALTH, id)) and health.status == UNHEALTHY and check_of(expanded.config):
         yield _UNHEALTHY, f"{health.message} (since {datetime.fromtimestamp(health.since, UTC):%F %T} UTC)"

@@ -4,7 +4,7 @@ from datetime import datetime
 
 import msgspec
 
-from lxdnode.node.instances.records import FAILURES, STOPPED, Expanded
+from lxdnode.node.instances.records import FAILURES, STOPPED, Expanded, Failure
 from lxdnode.node.store.tables import View
 from lxdnode.node.timeutil import to_datetime
 
@@ -47,3 +47,8 @@ def is_looping(failure: FailureState) -> bool:
 def stays_down(failure: FailureState, instance: Expanded) -> bool:
     """Return whether an instance is stopped, and no restart is due."""
     return instance.status.state == STOPPED and not failure.is_restarting
+
+
+def is_outage(failure: Failure | None, is_protected: bool) -> bool:
+    """Return whether an instance that stays down needs attention. An unprotected one that has ended may be a job."""
+    return failure is not None and (is_protected or failure.is_failed_start)

@@ -224,6 +224,7 @@ class Failure(Record, frozen=True):
     Attributes:
         reason: A clause such as "it has exited with status 3".
         is_crash: False for a clean exit, which is recorded only if a restart follows.
+        is_failed_start: It was meant to run, and has not started.
         at: Unix time.
         restarts: Automatic restarts in a row, including a pending one.
         restarted_by: ID of the member that restarts or has restarted it, or 0 if it stays stopped.
@@ -235,6 +236,7 @@ class Failure(Record, frozen=True):
     at: float = 0.0
     restarts: int = 0
     restarted_by: int = 0
+    is_failed_start: bool = False
 
 
 class UpdateState(Record, frozen=True):

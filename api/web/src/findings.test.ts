@@ -18,8 +18,8 @@ test.each([
 });
 
 test.each([
-  ["Protected instance is down", "/1.0/instances/web", "start"],
-  ["Protected instance is down", "", undefined],
+  ["Instance is down", "/1.0/instances/web", "start"],
+  ["Instance is down", "", undefined],
   ["No backup target", "", "add-target"],
   ["Certificate expiry", "/1.0/certificates/abc", "remove-certificate"],
   ["Certificate expiry", "", undefined],

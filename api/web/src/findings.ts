@@ -69,7 +69,7 @@ export function objectOf(url: string) {
 
 /** The remedies that are a button, by the type of the finding, with the collection of the object that they need. */
 const REMEDIES = {
-  "Protected instance is down": ["start", "instances"],
+  "Instance is down": ["start", "instances"],
   "Instance keeps restarting": ["stop", "instances"],
   "Instance is unhealthy": ["restart", "instances"],
   "Instance update has failed": ["update", "instances"],

@@ -16,6 +16,7 @@ from lxdnode.drivers.instance_exit import Exit
 from lxdnode.node.errors import NodeError, error_message
 from lxdnode.node.instances.config.instance_keys import FAILOVER
 from lxdnode.node.instances.driver.handle import InstanceHandle
+from lxdnode.node.instances.failures import is_outage
 from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.records import FAILURES, INSTANCES, STATUS, STOPPED, Failure, Status, expand, expanded_value
 from lxdnode.node.instances.running.exit_policy import (
@@ -81,6 +82,7 @@ class AutoRestarts:
             is_crash=ended is None or ended.kind != "shutdown",
             at=time.time(),
             restarts=previous.restarts,
+            is_failed_start=ended is None,
         )
 
     async def schedule(self, id: str, failure: Failure, event: str = "") -> None:
@@ -107,8 +109,8 @@ class AutoRestarts:
         return after_exit(self.facts(last))[0] is Next.RESTART
 
     def is_down(self, id: str) -> bool:
-        """Return whether a protected instance is stopped after a failure, which a client's stop acknowledges."""
-        return self._runner.live(id) is None and self._reports.failure(id) is not None and self._is_protected(id)
+        """Return whether an instance is stopped after a failure that is an outage, which a client's stop ends."""
+        return self._runner.live(id) is None and is_outage(self._reports.failure(id), self._is_protected(id))
 
     async def leave_stopped(self, id: str) -> None:
         """Leave a locked instance stopped on purpose, if it is waiting for a restart or is down."""

@@ -188,7 +188,7 @@ def test_crash_without_autorestart_is_notified(cluster: Cluster, web: Daemon, we
     monitor = parent(web.get(f"{URL}/state")["pid"])
     assert monitor
     os.kill(monitor, signal.SIGKILL)
-    [item] = webhook.wait("ops", "Protected instance is down")
+    [item] = webhook.wait("ops", "Instance is down")
     assert item["entity_url"] == URL
     assert wait_status(web, "Down") == "it was killed or has crashed"
     assert is_down_in_metrics(cluster)
@@ -213,7 +213,7 @@ def test_crash_while_the_daemon_is_down(cluster: Cluster, web: Daemon, obstacle:
         within(30, "it runs again", lambda: web.get(f"{URL}/state")["pid"] not in (0, pid))
         assert "is down" not in warnings(web)
         return
-    within(30, "the warning", lambda: "Protected instance is down" in warnings(web))
+    within(30, "the warning", lambda: "Instance is down" in warnings(web))
     reason = "while its daemon was down, it was killed by" if obstacle == "no autostart" else "it did not start with"
     assert wait_status(web, "Down").startswith(reason)
 

@@ -133,8 +133,7 @@ def test_shutdown_stops_starting_container(server: Daemon, containers: Any) -> N
     assert status(server.start().wait_ready(), "slow") == "Running"
 
 
-@pytest.mark.release
-def test_failed_autostart_does_not_block_others(server: Daemon, containers: Any) -> None:
+def test_failed_autostart_is_reported_and_does_not_block_others(server: Daemon, containers: Any) -> None:
     containers("broken", autostart="true", priority="1")
     containers("whole", autostart="true")
     shut_down(server, "PWR")
@@ -143,6 +142,15 @@ def test_failed_autostart_does_not_block_others(server: Daemon, containers: Any)
     server.start().wait_ready()
     within(10, "the other container is running", lambda: status(server, "whole") == "Running")
     assert status(server, "broken") == "Stopped"
+
+    def outages() -> list[str]:
+        warnings = server.get("/1.0/warnings?recursion=1")
+        return [one["last_message"] for one in warnings if (one["type"], one["status"]) == ("Instance is down", "new")]
+
+    within(30, "the warning", outages)
+    assert '"broken": it did not start with its daemon' in outages()[0]
+    server.lxc("stop", "broken")
+    within(30, "the warning ends", lambda: not outages())
 
 
 def status(server: Daemon, name: str) -> str:
