@@ -173,15 +173,15 @@ class StaticLeases:
                 del self.networks[name]
 
 
-def needs_reload(obsolete: Collection[StaticLease], total: int, clients: Container[str], *, is_starting: bool) -> bool:
+def needs_reload(obsolete: Collection[StaticLease], total: int, clients: Container[str], *, is_asking: bool) -> bool:
     """Return whether a dnsmasq must forget its obsolete leases now, for which it reads all `total` files again.
 
     Args:
         clients: The MAC addresses that are running or have an address from that dnsmasq.
-        is_starting: A NIC is about to ask for an address, and may need one that an obsolete lease reserves.
+        is_asking: A NIC is starting or has got no address yet, and may need one that an obsolete lease reserves.
     """
     return len(obsolete) > total or any(
-        lease.hwaddr in clients or (is_starting and _reserves_address(lease)) for lease in obsolete
+        lease.hwaddr in clients or (is_asking and _reserves_address(lease)) for lease in obsolete
     )
 
 
@@ -223,13 +223,14 @@ class LeaseWriter:
         wanted = await self._wanted(view, bridge, labels, dynamic)
         await self._write(bridge, {label: wanted.get(label, []) for label in labels})
         running = {address for network, address in held if network == bridge.name}
-        is_starting = any(lease.hwaddr in running for lease in changed)
+        known = self._leases.by_hwaddr
+        served = {lease.hwaddr for lease in dynamic if "." in lease.address}  # Only IPv4 ranges run out.
+        is_asking = any(lease.hwaddr in running for lease in changed) or any(one in known for one in running - served)
         clients = running | {lease.hwaddr for lease in dynamic}
         tolerated = 0 if bridge.serves_other_hosts else len(self._written)
-        if needs_reload(self._obsolete, tolerated, clients, is_starting=is_starting):
+        if needs_reload(self._obsolete, tolerated, clients, is_asking=is_asking):
             dnsmasq.reload(bridge.directory)
             self._obsolete.clear()
-        known = self._leases.by_hwaddr
         stale = {lease.hwaddr for lease in changed if lease.hwaddr not in known} & clients
         # dnsmasq withholds a static address for as long as another instance has leased it.
         owners = {ip: one for leases in wanted.values() for one in leases for ip in (one.ipv4, one.ipv6)}

@@ -2,12 +2,13 @@
 
 import random
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
 from msgspec.structs import replace
 
+from lxdnode.drivers.network import dnsmasq
 from lxdnode.drivers.network.dnsmasq import StaticLease
 from lxdnode.drivers.network.network import Network as Bridge
 from lxdnode.node.instances.records import INSTANCES, STATUS, Expanded, Instance, Status, expand
@@ -166,7 +167,7 @@ async def test_dnsmasq_gets_only_the_leases_that_it_needs(
 
 
 @pytest.mark.parametrize(
-    ("obsolete", "total", "is_starting", "expected"),
+    ("obsolete", "total", "is_asking", "expected"),
     [
         ([], 0, True, False),
         ([StaticLease("a", "stopped")], 9, True, False),
@@ -177,9 +178,9 @@ async def test_dnsmasq_gets_only_the_leases_that_it_needs(
     ],
 )
 def test_dnsmasq_reloads_only_if_an_obsolete_lease_matters(
-    obsolete: list[StaticLease], total: int, is_starting: bool, expected: bool
+    obsolete: list[StaticLease], total: int, is_asking: bool, expected: bool
 ) -> None:
-    assert needs_reload(obsolete, total, {"running"}, is_starting=is_starting) == expected
+    assert needs_reload(obsolete, total, {"running"}, is_asking=is_asking) == expected
 
 
 async def test_lease_of_a_static_address_is_released_when_its_holder_stops(
@@ -197,3 +198,22 @@ async def test_lease_of_a_static_address_is_released_when_its_holder_stops(
         leases.put(StaticLease("holder", LEASED), is_local=True)
         await writer.write_changes(View(state.State()), bridge, held)
     release.assert_called_once_with({LEASED})
+
+
+@pytest.mark.parametrize("has_address", [False, True])
+async def test_freed_static_address_is_offered_to_a_guest_without_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_address: bool
+) -> None:
+    reload = Mock()
+    monkeypatch.setattr(dnsmasq, "reload", reload)
+    bridge = bridge_in(tmp_path)
+    (bridge.directory / "dnsmasq.leases").write_text(f"0 {LEASED} 10.0.0.8 guest *\n" if has_address else "")
+    held = {("br0", LEASED): "guest"}
+    leases = NetworkLeases()
+    writer = LeaseWriter(leases)
+    leases.put(StaticLease("guest", LEASED), is_local=True)
+    leases.put(StaticLease("stopped", "01", "10.0.0.9"), is_local=True)
+    await writer.write_changes(View(state.State()), bridge, held)
+    leases.discard("01")
+    await writer.write_changes(View(state.State()), bridge, held)
+    assert reload.called != has_address
