@@ -45,16 +45,20 @@ def find_removed(devices: Path, names: Collection[str]) -> list[Path]:
 
 
 def restore(state_file: Path) -> bool:
-    """Load the nftables table saved in a state file. Return False if its device has been removed meanwhile. Blocks.
+    """Load the nftables table saved in a state file. Blocks.
+
+    Returns:
+        False if that was not needed, because the device has been removed or set up since `find_removed`.
 
     Raises:
         DriverError: nftables rejected the rules.
     """
     with _lock_for(state_file):
         table, chains = _read(state_file)
-        if table:
-            _load(table, chains)
-    return bool(table)
+        if not table or _is_loaded(table):
+            return False
+        _load(table, chains)
+    return True
 
 
 def remove(state_file: Path) -> None:
@@ -71,6 +75,14 @@ def remove(state_file: Path) -> None:
 
 def _lock_for(state_file: Path) -> threading.Lock:
     return _LOCKS[hash(state_file) % len(_LOCKS)]
+
+
+def _is_loaded(table: str) -> bool:
+    try:
+        _run(f"list table {table}\n")
+    except DriverError:
+        return False
+    return True
 
 
 def _load(table: str, chains: str) -> None:

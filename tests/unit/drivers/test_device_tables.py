@@ -25,3 +25,14 @@ def test_table_is_not_restored_while_it_is_being_removed(tmp_path: Path, monkeyp
         nftables.remove(state_file)
     assert scripts == ["table inet web\ndelete table inet web\n"]
     assert not restores[0].result()
+
+
+def test_table_that_was_added_after_the_listing_is_not_restored(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    state_file = tmp_path / "table.web"
+    state_file.write_text("inet web\nchain forward {}\n")
+    scripts: list[str] = []
+    monkeypatch.setattr(nftables, "_run", scripts.append)
+    assert not nftables.restore(state_file)
+    assert scripts == ["list table inet web\n"]
