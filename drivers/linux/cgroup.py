@@ -35,6 +35,7 @@ ATTACH_LEAF = ".lxc"
 """The cgroup v2 leaf for commands and file transfers. A cgroup that delegates controllers cannot contain processes."""
 _PAGE = 4096
 """Read size in bytes, larger than any of these files."""
+_INIT_CGROUPS = Path("/proc/1/cgroup")
 _EMPTY_TIMEOUT, _EMPTY_POLL_INTERVAL = 5.0, 0.005
 
 
@@ -350,7 +351,9 @@ def remove(layout: Layout, names: Iterable[str]) -> None:
     Raises:
         DriverError: A cgroup could not be removed.
     """
-    _remove_from(layout.mounts(), names)
+    # liblxc creates them in the cgroups of PID 1, which need not be the roots in a PID namespace.
+    bases = {"", *(line.split(":", 2)[2].strip("/") for line in _INIT_CGROUPS.read_text().splitlines())}
+    _remove_from({mount / base for mount in layout.mounts() for base in bases}, names)
 
 
 def _remove_from(parents: Collection[Path], names: Iterable[str]) -> None:

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.hardware import memory
-from lxdnode.drivers.linux import idmap, limits
+from lxdnode.drivers.linux import cgroup, idmap, limits
 from lxdnode.drivers.linux.cgroup import ContainerCgroups, Layout, Setting, detect
 from lxdnode.drivers.linux.idmap import Entry, Range
 
@@ -239,3 +239,15 @@ def test_raw_idmap_entry_changes_only_its_range(first: int, length: int, kind: s
 def test_raw_idmap_host_id_must_be_outside_subid_range() -> None:
     with pytest.raises(ValueError, match="^Host id is in the range of subids"):
         idmap.insert(Range(1000, 100).full_map(), [Entry(True, False, 1050, 5, 1)])
+
+
+@pytest.mark.parametrize("base", ["", "host"])
+def test_leftover_is_removed_from_the_cgroup_of_init(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, base: str
+) -> None:
+    leftover = tmp_path / "memory" / base / "payload"
+    (leftover / "inner").mkdir(parents=True)
+    (tmp_path / "init").write_text(f"4:memory:/{base}\n0::/init.scope\n")
+    monkeypatch.setattr(cgroup, "_INIT_CGROUPS", tmp_path / "init")
+    cgroup.remove(Layout({"memory": tmp_path / "memory"}, None, frozenset()), ["payload"])
+    assert not leftover.exists()
