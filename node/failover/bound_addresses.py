@@ -23,7 +23,8 @@ def describe(view: View, instance: Expanded, members: Members) -> list[str]:
         if device.get("type") == "nic":
             found += _of_nic(view, instance, name, device)
         elif device.get("type") == "proxy" and device.get("bind", "") in ("", "host"):
-            found.append(f'{listen} of the proxy device "{name}" on {name_of(view, instance.record.member)}')
+            member = name_of(view, instance.record.member)
+            found.append(f'the address of {member}, where the proxy device "{name}" listens on {listen}')
     for port in ports_of(view, instance.id).values():
         overlay = view.get(NETWORKS, port.network)
         for service in (one for one in services(view) if one.network == overlay):
