@@ -879,11 +879,11 @@ def test_files_return_only_into_what_the_guest_may_write(cluster: Cluster) -> No
 def test_replace_names_the_option_if_it_cannot_keep_a_snapshot(cluster: Cluster) -> None:
     server = cluster[1]
     config = {"features.images": "false", "features.profiles": "false", "restricted": "true"}
-    server.post("/1.0/projects", {"name": "tight", "config": config})
-    server.lxc("init", "busybox", "c", "--project", "tight")
-    backup(server, "run", "c", "--project", "tight")
-    assert "use --no-snapshot" in refused(server, "restore", "c", "--project", "tight", "--replace")
-    backup(server, "restore", "c", "--project", "tight", "--replace", "--no-snapshot")
+    server.post("/1.0/projects", {"name": "no-snapshots", "config": config})
+    server.lxc("init", "busybox", "c", "--project", "no-snapshots")
+    backup(server, "run", "c", "--project", "no-snapshots")
+    assert "use --no-snapshot" in refused(server, "restore", "c", "--project", "no-snapshots", "--replace")
+    backup(server, "restore", "c", "--project", "no-snapshots", "--replace", "--no-snapshot")
     server.delete("/1.0/projects/tight?force=1")
 
 
