@@ -194,7 +194,7 @@ def test_host_key_is_confirmed_by_its_fingerprint(api: Daemon, remote: Host, key
         assert api.command(*argv, stdin=b"n\n", check=False).returncode != 0
         assert api.get(TARGETS) == []
         fingerprint = run("ssh-keygen", "-lf", str(tmp_path / "sftp/host.pub")).split()[1]
-        assert fingerprint in api.command(*argv, stdin=b"y\n").stdout.decode()
+        assert fingerprint in api.command(*argv, stdin=b"y\n").stderr.decode()
 
 
 @pytest.mark.release
