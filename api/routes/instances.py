@@ -673,6 +673,10 @@ def _plan_member_move(
 async def delete_instance(request: ApiRequest) -> Response:
     """Delete a stopped instance."""
     instance = await find_local_instance(request)
+    reports = request.services.instances.reports
+    if reports.pending_report(instance.id):  # Clients already see its state, as after an exit on a full disk.
+        await reports.commit_pending(instance.id)
+        instance = await find_local_instance(request)
     instance_db.check_stopped(instance)
     return start_operation(
         request,

@@ -128,7 +128,7 @@ class StatusWriter:
         """
         self._is_resumed = True
         for id in self._pending:
-            self._node.jobs.request(_REPORT, id, self._retry, _REPORT.first_retry)
+            self._node.jobs.request(_REPORT, id, self.commit_pending, _REPORT.first_retry)
         # Check every instance: its start may be missing from the database too.
         for id, instance in self._node.store.view().all(INSTANCES):
             if (
@@ -276,7 +276,7 @@ class StatusWriter:
 
     def _retry_later(self, id: str, report: StatusReport) -> None:
         self._pending[id] = report
-        self._node.jobs.request(_REPORT, id, self._retry, _REPORT.first_retry)
+        self._node.jobs.request(_REPORT, id, self.commit_pending, _REPORT.first_retry)
 
     def _paths(self, id: str) -> InstancePaths:
         return InstancePaths(self._node.directory, self.name(id))
@@ -301,7 +301,7 @@ class StatusWriter:
             self._paths(id).unblock_autostart()
         self._pending.pop(id, None)
 
-    async def _retry(self, id: str) -> None:
+    async def commit_pending(self, id: str) -> None:
         """Commit an instance's queued status report, if it still has one, with its actual state."""
         async with self._node.locks.hold_named(f"report:{id}", "report"):
             if report := self._pending.get(id):
