@@ -127,10 +127,15 @@ def _leaves(kind: inspect.Type, path: tuple[str, ...] = ()) -> Iterator[tuple[tu
 
 
 def _entry(kind: inspect.Type, number: int) -> object:
-    """Return an entry of a list or map. Unless it is a string, it counts as two JSON values."""
+    """Return a small entry of a list or map."""
     if isinstance(kind, inspect.StrType):
         return f"e{number}"
-    return {"name": f"e{number}"} if isinstance(kind, inspect.StructType) else {"type": "none"}
+    if isinstance(kind, inspect.LiteralType):
+        return kind.values[0]
+    if isinstance(kind, inspect.StructType):
+        required = {one.encode_name: _entry(one.type, number) for one in kind.fields if one.required}
+        return {"name": f"e{number}", **required}
+    return {"type": "none"}
 
 
 def _largest(kind: inspect.Type) -> object:
@@ -138,7 +143,8 @@ def _largest(kind: inspect.Type) -> object:
         return "a" * (kind.max_length or _RECORD_TEXT)
     assert isinstance(kind, inspect.ListType | inspect.DictType), f"Cannot generate a value of {kind} yet"
     inner = _concrete(kind.item_type if isinstance(kind, inspect.ListType) else kind.value_type)
-    count = kind.max_length or (MAX_JSON_VALUES - _SPARE) // (1 if isinstance(inner, inspect.StrType) else 2)
+    sample = _entry(inner, 0)
+    count = kind.max_length or (MAX_JSON_VALUES - _SPARE) // (1 + len(sample) if isinstance(sample, dict) else 1)
     entries = [_entry(inner, number) for number in range(count)]
     return entries if isinstance(kind, inspect.ListType) else dict(zip(_keys(count), entries, strict=True))
 
@@ -287,6 +293,8 @@ class Tenant:
         with ThreadPoolExecutor(sent.copies) as threads:
             for status, error in threads.map(lambda _: self.request(route, sent), range(sent.copies)):
                 summary = f"{route.method} {route.path} ({sent.label}): {status} {error[:300]}"
+                if error.startswith("Too many failed logins"):  # This limit applies after decoding.
+                    continue
                 assert status not in (414, 429, 431, 503) and not NOT_DECODED.search(error[:300]), summary
                 assert not (sent.is_valid and error) and "Internal error" not in error, summary
 
