@@ -69,5 +69,5 @@ def test_exit_long_after_monitor_death_is_detected(server: Daemon, guest: Guest)
     with unkillable(server, "evil"):
         monitor.signal(signal.SIGKILL)
         # The daemon waits for 30 seconds, and longer on a busy host.
-        within(240, "the kill has failed", lambda: "instance did not stop cleanly" in server.output())
+        within(240, "the kill has failed", lambda: "container did not stop cleanly" in server.output())
     within(20, "evil starts again", lambda: not server.lxc("start", "evil", check=False).returncode)

@@ -141,7 +141,7 @@ def test_delete_releases_name_despite_quorum_fault(scene: Scene, kind: str, faul
     if fault == "late":
         scene.late(delete)
     else:
-        scene.cut_off(delete, f"delete record of {kind}")
+        scene.cut_off(delete, f"delete record of {kind.replace('container', 'instance')}")
     within(15, "the name is released", lambda: create() or True)
 
 
