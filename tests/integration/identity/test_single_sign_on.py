@@ -359,6 +359,7 @@ def test_chromium_logs_in_renews_and_is_locked_out(cluster: Cluster, provider: P
 
         with provider.changed(lifetime=2):
             ui.page.goto(f"{ui.origin}/oidc/login", wait_until="commit")  # The provider remembers the user.
+            ui.button("Use the link").click()
             within(60, "the first token is over", lambda: provider.refreshes("mia") >= 2)
             id = ui.page.evaluate("localStorage['lxd-node.session']").partition(".")[0]
             provider.set_user("mia", None)
