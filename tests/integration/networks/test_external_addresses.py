@@ -404,7 +404,7 @@ def test_failover_list_names_the_addresses_that_would_stay(site: Site) -> None:
     site.api.post("/1.0/instances?target=m1", body)
     site.api.post(FORWARDS, {"listen_address": "10.94.0.103", "config": {"target_address": "10.96.0.50"}})
     listed = site.api.command("failover", "list").stdout.decode()
-    for phrase in ("eth1 on the bridge lxdbr0", "tcp:0.0.0.0:81 of the proxy", "the forward 10.94.0.103"):
+    for phrase in ("eth1 on the bridge lxdbr0", "listens on tcp:0.0.0.0:81", "the forward 10.94.0.103"):
         assert phrase in listed
     assert "eth2" not in listed
     failover.set_threshold(site.api, failover.PATIENT)
