@@ -884,7 +884,7 @@ def test_replace_names_the_option_if_it_cannot_keep_a_snapshot(cluster: Cluster)
     backup(server, "run", "c", "--project", "no-snapshots")
     assert "use --no-snapshot" in refused(server, "restore", "c", "--project", "no-snapshots", "--replace")
     backup(server, "restore", "c", "--project", "no-snapshots", "--replace", "--no-snapshot")
-    server.delete("/1.0/projects/tight?force=1")
+    server.delete("/1.0/projects/no-snapshots?force=1")
 
 
 @pytest.mark.release
