@@ -30,6 +30,8 @@ from tests.harness.projects import INHERITS_ALL, create, temporary_project
 from tests.harness.restricted import WEBSOCKET, Client
 from tests.harness.servers import PROFILE, host_of
 
+pytestmark = pytest.mark.slow
+
 MARK = "classified"
 FOREIGN = f"{MARK}-project"
 VOLUMES = "/1.0/storage-pools/default/volumes/custom"
@@ -129,7 +131,6 @@ def refusal(client: Client, member: Daemon, method: str, path: str, body: object
     return str(json.loads(text)["error"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["untrusted", "metrics"])
 def test_every_route_refuses_untrusted_and_metrics_clients(cluster: Cluster, newcomer: Client, kind: str) -> None:
     if kind == "metrics":
@@ -151,7 +152,6 @@ def test_every_route_refuses_untrusted_and_metrics_clients(cluster: Cluster, new
             assert send(relay, cluster[1], route, FOREIGN, MARK)[0] == 403, describe(route)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", ["direct", "through-member", "as-forwarded"])
 def test_every_route_confines_restricted_client(cluster: Cluster, tenant: Client, way: str) -> None:
     client, member = tenant, cluster[2 if way == "through-member" else 1]
@@ -178,7 +178,6 @@ def test_every_route_confines_restricted_client(cluster: Cluster, tenant: Client
 @pytest.mark.parametrize(
     "query", ["", "recursion=1", "recursion=2&all-projects=true", "all-projects=true&filter=name+ne+x"]
 )
-@pytest.mark.slow
 def test_no_response_reveals_foreign_objects_or_configuration(cluster: Cluster, tenant: Client, query: str) -> None:
     for route in ROUTES:
         if route.method == "GET" and not route.websocket and not route.path.startswith("/internal"):
@@ -459,7 +458,6 @@ def test_fingerprint_of_a_split_image_cannot_be_taken_by_its_concatenation(clust
         owner.call(cluster[1], "POST", "/1.0/images?project=own", b"".join(files))
 
 
-@pytest.mark.slow
 def test_daemon_does_not_connect_to_internal_addresses(
     cluster: Cluster, tenant: Client, owner: Client, cluster_fingerprint: str
 ) -> None:
@@ -499,7 +497,6 @@ def test_daemon_does_not_connect_to_internal_addresses(
             service.accept()
 
 
-@pytest.mark.slow
 def test_volume_is_copied_and_moved_between_members(cluster: Cluster, newcomer: Client) -> None:
     member = cluster[1]
     client = newcomer.trust(cluster.members, ["ours"])
@@ -551,7 +548,6 @@ def test_operation_of_the_cluster_opens_no_other_destination(cluster: Cluster, t
 
 
 @pytest.mark.parametrize("number", [1, 2], ids=["direct", "through-member"])
-@pytest.mark.slow
 def test_operation_secrets_are_shown_to_creator_and_administrators(
     cluster: Cluster, tenant: Client, newcomer: Client, cluster_fingerprint: str, number: int
 ) -> None:
@@ -614,7 +610,6 @@ def test_events_show_only_objects_of_own_projects(cluster: Cluster, newcomer: Cl
 
 
 @pytest.mark.parametrize("kind", ["client", "metrics"])
-@pytest.mark.slow
 def test_metrics_are_limited_to_projects(cluster: Cluster, newcomer: Client, kind: str) -> None:
     newcomer.trust(cluster.members, ["ours"], kind)
     for member in (cluster[1], cluster[2]):

@@ -13,6 +13,8 @@ from tests.harness.cgroups import cgroups_of, limits_of
 from tests.harness.containers import ContainerFactory, RunningContainer
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def shared(cluster: Cluster) -> Iterator[Path]:
@@ -158,7 +160,6 @@ def test_submounts_are_included_only_if_recursive(make: ContainerFactory, cluste
 
 @pytest.mark.extension("container_mount_propagation")
 @pytest.mark.parametrize("plugged", [True, False], ids=["plugged", "from the start"])
-@pytest.mark.slow
 def test_host_mount_propagates_to_shared_disk(
     make: ContainerFactory, cluster: Cluster, shared: Path, plugged: bool
 ) -> None:
@@ -199,7 +200,6 @@ def test_disk_with_unbindable_propagation(make: ContainerFactory, shared: Path) 
 
 
 @pytest.mark.extension("unix_device_rename")
-@pytest.mark.slow
 def test_unix_device_can_have_another_path_in_container(either: RunningContainer) -> None:
     device = {"type": "unix-char", "source": "/dev/zero", "path": "/dev/zz", "uid": "5", "gid": "6", "mode": "0640"}
     either.add_devices(zz=device)
@@ -256,7 +256,6 @@ def test_invalid_unix_device_is_rejected(make: ContainerFactory) -> None:
 
 
 @pytest.mark.extension("unix_device_hotplug")
-@pytest.mark.slow
 def test_optional_unix_device_follows_host_node(make: ContainerFactory, shared: Path) -> None:
     box = make()
     node = shared / "new" / "null"
@@ -359,7 +358,6 @@ def test_profile_change_during_downtime_applies_at_restart(make: ContainerFactor
     cluster[2].delete("/1.0/profiles/away")
 
 
-@pytest.mark.slow
 def test_hotplugged_devices_can_be_detached_after_restart(
     make: ContainerFactory, cluster: Cluster, shared: Path
 ) -> None:

@@ -13,6 +13,8 @@ from tests.harness.daemons import ApiError, Cluster, within
 from tests.harness.echo import serve, talk
 from tests.harness.servers import host_of
 
+pytestmark = pytest.mark.slow
+
 
 class Box:
     """A running container on m1. `inside` and `outside` enter its and its host's network namespace."""
@@ -139,7 +141,6 @@ def test_port_in_use_and_invalid_config_are_rejected(box: Box) -> None:
 
 
 @pytest.mark.extension("proxy_tcp_udp_multi_port_handling")
-@pytest.mark.slow
 def test_port_ranges_map_by_position_or_to_one_port(box: Box) -> None:
     box.plug("tcp:127.0.0.1:8000-8001,8005", "tcp:127.0.0.1:9000,9002-9003")
     for outer, inner in ((8000, 9000), (8001, 9002), (8005, 9003)):
@@ -233,7 +234,6 @@ def test_udp_is_proxied_both_ways(box: Box) -> None:
 
 
 @pytest.mark.extension("proxy_unix")
-@pytest.mark.slow
 def test_unix_sockets_and_passed_descriptors_are_proxied(box: Box, tmp_path: Path) -> None:
     listen = str(tmp_path / "s")
     box.plug(f"unix:{listen}", "tcp:127.0.0.1:80")
@@ -270,7 +270,6 @@ def test_proxy_drops_privileges(box: Box, directory: Path) -> None:
         assert talk(box.inside, "tcp:127.0.0.1:8080", "x") == f"{target}<1000> x"
 
 
-@pytest.mark.slow
 def test_proxy_survives_daemon_restart_and_can_be_removed(box: Box, cluster: Cluster) -> None:
     box.plug("tcp:127.0.0.1:8080", "tcp:127.0.0.1:80")
     pid = box.pid
@@ -327,7 +326,6 @@ def test_wildcard_address_listens_on_ipv4_and_ipv6(box: Box, protocol: str, wild
 
 @pytest.mark.extension("proxy_haproxy_protocol")
 @pytest.mark.parametrize(("host", "header"), [("127.0.0.1", "TCP4 127.0.0.1 127.0.0.1"), ("[::1]", "TCP6 ::1 ::1")])
-@pytest.mark.slow
 def test_proxy_header_has_the_ip_version_of_the_client(box: Box, host: str, header: str) -> None:
     target = "tcp:127.0.0.1:7000"
     device = {"type": "proxy", "listen": "tcp:0.0.0.0:17007", "connect": target, "proxy_protocol": "true"}
