@@ -100,7 +100,8 @@ def test_disk_and_its_restored_snapshot_match_the_original(
     disk = disk_of(site, kind, way, "copy")
     check_disk(disk, directory / ("old" if way.holds == "old" else "current"))
     url = f"{POOLS}/{way.pool}/volumes/custom/copy" if kind == "volume" else "/1.0/instances/copy"
-    snapshots = server.get(f"{url}/snapshots?project={way.project}")
+    listed = server.get(f"{url}/snapshots?project={way.project}")
+    snapshots = [one for one in listed if "/before-restore-" not in one]  # What a restore has overwritten.
     assert len(snapshots) == (1 if way.holds == "both" else 0)
     if snapshots:
         server.put(f"{url}?project={way.project}", {"restore": "old"})

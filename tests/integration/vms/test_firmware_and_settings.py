@@ -305,6 +305,7 @@ def test_doctor_deletes_its_machine_when_it_is_interrupted(api: Daemon) -> None:
 @pytest.mark.parametrize("failed", ["", "image", "boot"])
 def test_doctor_reports_each_step_of_a_boot(api: Daemon, failed: str) -> None:
     """The host cannot reach the default image server, and Secure Boot rejects the image's boot loader."""
+    images = api.get("/1.0/images")
     api.lxc("image", "set-property", vms.IMAGE, "requirements.secureboot", str(failed == "boot").lower())
     try:
         with doctor(api, "--format=json", "--vm" if failed == "image" else f"--vm-image={vms.IMAGE}") as process:
@@ -318,7 +319,7 @@ def test_doctor_reports_each_step_of_a_boot(api: Daemon, failed: str) -> None:
     assert report["passed"] == steps[: steps.index(failed) if failed else None], report
     assert [one["check"] for one in report["findings"] if one["severity"] == "high"] == [failed] * bool(failed)
     assert (process.returncode == 4) == bool(failed)
-    assert not api.get("/1.0/instances") and len(api.get("/1.0/images")) == 1
+    assert not api.get("/1.0/instances") and sorted(api.get("/1.0/images")) == sorted(images)
 
 
 def test_emulation_is_never_a_silent_fallback(api: Daemon) -> None:
