@@ -115,6 +115,8 @@ def _files(directory: Path) -> Iterator[str]:
                 continue
             if path.match("devices/*/*") and path.is_fifo():  # Those of a start, which the next one replaces.
                 continue
+            if here == directory / "notes" and name in directories:  # Created on first use. Its files are listed.
+                continue
             yield f"file {path.relative_to(directory)}" + (f" -> {path.readlink()}" if path.is_symlink() else "")
         passed = ("rootfs", *links, *(_SKIPPED if here == directory else ()))
         directories[:] = [name for name in directories if name not in passed]
