@@ -27,6 +27,9 @@ _MIN_SCAN_INTERVAL = 0.5
 _MAX_SLEEP = 60.0
 """Maximum seconds to sleep before reading the wall clock again, since it can be set and the host can be suspended."""
 _FIRST_RETRY = 10.0
+_TIME_TO_CORRECT = 5.0
+"""Seconds for which a job waits if its date is long past. LXD scans once a minute, so a client may set such an expiry
+date, read it back and replace it."""
 
 
 class Job(NamedTuple):
@@ -153,7 +156,8 @@ class JobScheduler:
             self._due.add((job.action, job.id))
             kind = JobKind(job.action, self._tables[0], _FIRST_RETRY)
             if not self._node.jobs.has(kind, job.id):
-                self._node.jobs.request(kind, job.id, partial(self._run, job))
+                delay = _TIME_TO_CORRECT if 0 < job.due < time.time() - CLOCK_ERROR else 0
+                self._node.jobs.request(kind, job.id, partial(self._run, job), delay)
         self._objects = len(objects)
         self._due = due
         return min(earliest - time.time(), _MAX_SLEEP if self._is_in_use() else math.inf)

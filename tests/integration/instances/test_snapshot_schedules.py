@@ -69,7 +69,8 @@ def expect(api: Daemon, *wanted: str) -> None:
     The deletion of an already expired snapshot shows that the scheduler has processed the container again.
     """
     within(30, f"the snapshots are {wanted}", lambda: names(api) == list(wanted))
-    api.post(f"{URL}/snapshots", {"name": (marker := f"marker{next(_unique)}"), "expires_at": "2000-01-01T00:00:00Z"})
+    marker = f"marker{next(_unique)}"
+    api.post(f"{URL}/snapshots", {"name": marker, "expires_at": datetime.now(UTC).isoformat()})
     within(30, "the marker has expired", lambda: marker not in names(api))
     assert names(api) == list(wanted)
 

@@ -1,6 +1,7 @@
 """Background work outside the table of tasks is retried and bounded too."""
 
 import math
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from unittest.mock import AsyncMock, MagicMock
@@ -55,7 +56,8 @@ async def test_few_volumes_expire_their_snapshots_at_once(monkeypatch: pytest.Mo
     monkeypatch.setattr(volumes_db, "locate", lambda _view, id: volumes[int(id)])
     monkeypatch.setattr(turns, "is_tenant", lambda _view, _project: False)
     node = MagicMock(member=1, locks=Locks(), shutdown=trio.Event(), jobs=WorkQueue(TaskRunner(), "jobs"))
-    node.store.view().all.return_value = [("id", VolumeSnapshot(name="old", expires_at=1, phase="created"))]
+    expired = VolumeSnapshot(name="old", expires_at=time.time(), phase="created")
+    node.store.view().all.return_value = [("id", expired)]
     jobs = VolumeScheduler(node, MagicMock(clean_up=clean_up)).jobs
     async with trio.open_nursery() as nursery:
         nursery.start_soon(node.jobs.run)
@@ -89,6 +91,28 @@ async def test_job_whose_object_has_left_is_not_reported_as_failed(
     with trio.move_on_after(100):
         await node.jobs.run()
     assert bool(tasks.statuses["jobs"].failures) == is_reported
+
+
+@pytest.mark.parametrize(("days_ago", "is_corrected", "runs"), [(0, True, 1), (400, True, 0), (400, False, 1)])
+async def test_date_that_is_long_past_can_be_corrected(
+    days_ago: int, is_corrected: bool, runs: int, autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
+) -> None:
+    expire = AsyncMock()
+    date = time.time() - days_ago * 86400
+
+    async def jobs() -> AsyncIterator[Job]:
+        yield Job(expire, "id", "subject", date)
+
+    node = MagicMock(shutdown=trio.Event(), jobs=WorkQueue(TaskRunner(), "jobs"))
+    nursery.start_soon(node.jobs.run)
+    task = JobScheduler(node, "jobs", ["table"], jobs).task()
+    await task.step()
+    await trio.sleep(2)
+    if is_corrected:
+        date = math.inf
+    await task.step()
+    await trio.sleep(60)
+    assert expire.await_count == runs
 
 
 async def test_scheduled_snapshot_waits_for_a_handover(monkeypatch: pytest.MonkeyPatch) -> None:
