@@ -70,7 +70,8 @@ def expect(api: Daemon, *wanted: str) -> None:
     """
     within(30, f"the snapshots are {wanted}", lambda: names(api) == list(wanted))
     marker = f"marker{next(_unique)}"
-    api.post(f"{URL}/snapshots", {"name": marker, "expires_at": datetime.now(UTC).isoformat()})
+    expired = datetime.now(UTC) - timedelta(hours=1)  # The schedulers' clock has stood still since the set-up.
+    api.post(f"{URL}/snapshots", {"name": marker, "expires_at": expired.isoformat()})
     within(30, "the marker has expired", lambda: marker not in names(api))
     assert names(api) == list(wanted)
 
