@@ -127,3 +127,9 @@ def test_only_a_success_takes_room_from_the_trash(error: ApiError | None, left: 
     create = Operation("create", print, [lambda model: model.add(new)], error=error)
     seen = [item for item in (*trash, new) if item.name in left.split()]
     assert allows(Model(trash, Limits(objects=2)), [create], seen) == is_right
+
+
+def test_instances_that_share_a_volume_fail_over_together() -> None:
+    model = Model([WEB, DATA, OTHER, replace(WEB, name="apart", id=5, disks={})]).copy()
+    model.move_service(model.find(WEB), "m3")
+    assert [item.member for item in model.items] == ["m3", "m3", "m3", "m1"]

@@ -36,7 +36,7 @@ def fail_over(g: Generator) -> Operation:
     one = g.instance(lambda one: one.is_protected)
 
     def effect(model: Model, member: str) -> None:
-        model.move(model.find(one), one.project, member)
+        model.move_service(model.find(one), member)
 
     effects = [partial(effect, member=member) for member in MEMBERS]
     return Operation(f"fail over {one.label}", request("POST", url(one, "/failover"), {}), effects, members=MEMBERS)

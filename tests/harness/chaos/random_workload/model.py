@@ -250,6 +250,18 @@ class Model:
             item.project = project
             item.member = member
 
+    def move_service(self, instance: Item, member: str) -> None:
+        """Move an instance with its volumes, the other users of those, their volumes, and so on."""
+        if member == instance.member:
+            return
+        service = [instance]
+        for item in service:
+            linked = self.attached(item) if item.kind == "instance" else self.users(item)
+            service.extend([one for one in linked if one not in service])
+        for item in service:
+            need(item.kind == "instance" or not self.volume(item.project, item.pool, item.name, member))
+            item.member = member
+
     def usage(self) -> Limits:
         """Return what counts towards the limits."""
         live = [item for item in self.items if item.project == LIMITED and not item.is_trashed]
