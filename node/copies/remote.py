@@ -226,8 +226,8 @@ class RemoteCopies:
                     if layout.has_disk:
                         size = await block_volume_files.current_size(items[-1].path)
                         header = replace(header, fs=messages.BLOCK, criu=None, disk_size=size, sparse=True)
-                    await send(sockets, header, items, report, departure, native)
-                    self._instances.transfers.delivered.add(id)
+                    on_delivered = partial(self._instances.transfers.delivered.add, id)
+                    await send(sockets, header, items, report, departure, native, on_delivered)
             if scope.cancelled_caught:
                 await abort(sockets, _STOPPED)
                 raise NodeError(_STOPPED)

@@ -150,6 +150,7 @@ async def send(
     report: ProgressCallback,
     cutover: LiveCutover | None = None,
     native: StreamSource | None = None,
+    on_delivered: Callable[[], None] = lambda: None,
 ) -> None:
     """Run the source side of a migration, and return when the sink has received everything.
 
@@ -159,6 +160,7 @@ async def send(
     Args:
         cutover: Performs the cutover of a live migration.
         native: Sends each volume once as a send stream instead, if the sink accepts that.
+        on_delivered: Called as soon as the sink reports success. `cutover` and `native` may still be cleaning up.
 
     Raises:
         NodeError: The sink reported an error or disconnected.
@@ -191,6 +193,8 @@ async def send(
                 nursery.start_soon(sender.send_all, items)
             result = decode_result(await _binary(control))
             has_arrived.set()
+            if result.success:
+                on_delivered()
             if not (cutover and result.success):
                 nursery.cancel_scope.cancel()
     if not result.success:
