@@ -61,10 +61,18 @@ from lxdnode.node.instances.records import (
 from lxdnode.node.members import db as member_db
 from lxdnode.node.networks import nic_acls, nic_aliases
 from lxdnode.node.networks.records import NETWORKS, find_network_id, ports_of
+from lxdnode.node.offsite_backups.records import keep_last_name
 from lxdnode.node.profiles import bounds
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects import limits, trash
-from lxdnode.node.projects.records import HELD_ALLOCATIONS, HeldAllocation, get_project, qualify, with_project
+from lxdnode.node.projects.records import (
+    HELD_ALLOCATIONS,
+    HeldAllocation,
+    get_project,
+    project_id,
+    qualify,
+    with_project,
+)
 from lxdnode.node.storage import backup_db, disks
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store import lifecycle_events
@@ -493,6 +501,7 @@ def rename(tx: Tx, id: str, new: str, project: str = "", reconfigure: Reconfigur
     if renamed.project == instance.project:
         tx.put(INSTANCES, id, renamed)
     else:
+        keep_last_name(tx, project_id(tx.peek, instance.project) or "", id, instance.name)
         _change_project(tx, expand(tx, id), renamed, reconfigure)
     if "volatile.apply_template" not in (tx.get(STATUS, id) or Status()).volatile:
         _update_volatile(tx, id, {"volatile.apply_template": "rename"})
@@ -591,6 +600,7 @@ def delete_records(tx: Tx, id: str) -> None:
     snapshot_db.delete_all_records(tx, id)
     trash.settle(tx, id, lambda: _trash_contents(tx.peek, id))
     backup_db.instances.delete_all_records(tx, id)
+    keep_last_name(tx, project_id(tx.peek, instance.project) or "", id, instance.name)
     status = tx.get(STATUS, id) or Status()
     volatile.release(tx, id, status.volatile, instance.member)
     ip_allocations.release(tx, id, status)

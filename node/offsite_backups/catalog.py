@@ -84,7 +84,10 @@ def project_of(view: View, series: Series) -> str:
 def name_of(view: View, series: Series) -> str:
     """Return the present name of a series' object, or its last one if it is no longer in that project."""
     record = view.get(INSTANCES, series.subject) or _volume(view, series.subject)
-    return record.name if record and record.project == project_of(view, series) else series.name
+    if record and record.project == project_of(view, series):
+        return record.name
+    # The argument may have the name from when a backup began.
+    return (view.get(SERIES, series.key, series.project_id) or series).name
 
 
 def others_in(view: View, found: Found) -> dict[str, str]:
@@ -181,6 +184,8 @@ def record_outcome(tx: Tx, series: Series, work: Literal["backup", "test"], erro
     """Record the result of a backup or a restore test, unless the target has been removed."""
     if tx.get(TARGETS, series.target):
         series = stored(tx, series)
+        if series.kind == "instance":  # It may have been renamed and deleted during the work.
+            series = msgspec.structs.replace(series, name=name_of(tx.peek, series))
         changed = msgspec.structs.replace(series, **{work: outcome_after(getattr(series, work), error)})
         tx.put(SERIES, series.key, changed, series.project_id)
 

@@ -7,7 +7,7 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from lxdnode.node.store.tables import Record, Table, View
+from lxdnode.node.store.tables import Record, Table, Tx, View
 
 Kind = Literal["instance", "volume", "image", "configuration"]
 """What a backup is of. `configuration` is the cluster's database."""
@@ -63,7 +63,8 @@ class Series(Record, frozen=True):
         subject: ID of the object, which may have been deleted.
         project_id: Decides which clients see the backups, because a project's name can be reused. It is "" for the
             configuration and for another cluster's backups, which only administrators see.
-        project: The project's name at the last backup. Likewise `name`, and the `pool` of a volume.
+        project: The project's name at the last backup. Likewise the `pool` of a volume.
+        name: The object's name at the last backup, or the one with which an instance has left the project.
         is_foreign: Another cluster has written the backups, so they never expire.
     """
 
@@ -200,3 +201,15 @@ PENDING = "pending"
 def is_paused(view: View) -> bool:
     """Return whether this cluster is an unconfirmed recovery, which must not disturb the cluster that it copies."""
     return view.get(RECOVERY, PENDING) is not None
+
+
+def keep_last_name(tx: Tx, project_id: str, instance_id: str, name: str) -> None:
+    """Keep the backups of an instance under its name, when it is deleted or moves to another project.
+
+    They would otherwise return to the name from before a rename, and be restored into whichever instance has that now.
+    """
+    for target in tx.peek.raw_records(TARGETS.name, ""):
+        key = Series(target=target, project_id=project_id, subject=instance_id).key
+        series = tx.get(SERIES, key, project_id)
+        if series and series.name != name:
+            tx.put(SERIES, key, replace(series, name=name), project_id)

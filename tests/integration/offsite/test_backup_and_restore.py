@@ -328,6 +328,28 @@ def test_backups_follow_renamed_objects_and_tell_equal_names_apart(cluster: Clus
 
 
 @pytest.mark.release
+@pytest.mark.parametrize("way", ["deleted", "moved"])
+def test_backups_do_not_pass_to_the_instance_that_has_an_earlier_name(cluster: Cluster, way: str) -> None:
+    server = cluster[1]
+    retired = f"{way}-old"
+    server.lxc("init", "--empty", way, "--config", "user.generation=old")
+    backup(server, "run", way)
+    server.lxc("rename", way, retired)
+    server.lxc("init", "--empty", way)
+    if way == "moved":
+        server.post("/1.0/projects", {"name": "attic", "config": {"features.profiles": "false"}})
+        server.lxc("move", retired, retired, "--target-project", "attic")
+        server.lxc("delete", retired, "--project", "attic")
+    else:
+        server.lxc("delete", retired)
+
+    assert "has no backup" in refused(server, "restore", way, "--replace")
+    backup(server, "restore", retired)
+    assert server.get(f"/1.0/instances/{retired}")["config"]["user.generation"] == "old"
+    server.lxc("delete", way, retired)
+
+
+@pytest.mark.release
 def test_copy_goes_to_another_member_project_and_driver(cluster: Cluster, web: Expected) -> None:
     server = cluster[1]
     server.post("/1.0/projects", {"name": "other"})

@@ -19,6 +19,7 @@ from lxdnode.node.offsite_backups.records import (
     Series,
     Target,
     VolumeRef,
+    keep_last_name,
     listings,
 )
 from lxdnode.node.offsite_backups.recovery_plan import Planner
@@ -37,6 +38,17 @@ def test_sequence_continues_from_the_repository_and_across_targets() -> None:
             partial(lambda tx, id, n: numbers.append(catalog.next_sequence(tx, id, n)), id=target, n=highest)
         )
     assert numbers == [1, 2, 3, 41, 42]
+
+
+def test_last_name_of_an_instance_outlasts_a_backup_that_began_earlier() -> None:
+    series = Series(target="t", subject="1", project_id="default", name="app")
+    backup = Backup(id="b", group=[InstanceRef("1", "app"), InstanceRef("2", "db")])
+    database = FakeDatabase()
+    database.transact(lambda tx: tx.put(TARGETS, "t", Target()))
+    database.transact(lambda tx: catalog.add(tx, series, backup))
+    database.transact(lambda tx: keep_last_name(tx, "default", "2", "db-old"))
+    database.transact(lambda tx: catalog.add(tx, series, backup))
+    assert catalog.others_in(database.view, Found(series, backup)) == {"2": "db-old"}
 
 
 def test_unnumbered_and_foreign_backups_are_the_oldest() -> None:
