@@ -355,6 +355,7 @@ def _options(request: ApiRequest, view: View, found: Found, project: str, body: 
         replace=body.replace,
         no_snapshot=body.no_snapshot,
         keep_volumes=body.keep_volumes,
+        is_named=bool(body.name),
         is_copy=is_copy or project != catalog.project_of(view, found.series),
         keep_addresses=body.keep_addresses or not is_copy,
         volume=chosen[0] if body.volume else "",

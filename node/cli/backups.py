@@ -297,7 +297,8 @@ def restore(
         "pool": storage,
         "replace": replace,
         "no_snapshot": no_snapshot,
-        "overwrite_volumes": [*volumes, name] if volume and not new_name else volumes,
+        # NAME is not consent enough for single files, because no snapshot keeps what they overwrite.
+        "overwrite_volumes": [*volumes, name] if volume and not (new_name or path) else volumes,
         "keep_volumes": keep_volumes,
         "volume": volume,
         "path": path,

@@ -28,7 +28,7 @@ from lxdnode.node.instances import intents
 from lxdnode.node.instances.records import INSTANCES, Devices, Expanded, expand
 from lxdnode.node.instances.volumes.volume_layout import root_quota, root_volume
 from lxdnode.node.locks import Action, Effect
-from lxdnode.node.offsite_backups.manifest import SavedBackup
+from lxdnode.node.offsite_backups.manifest import SavedBackup, SavedInstance
 from lxdnode.node.offsite_backups.restore import DISK_IDMAP, announce
 from lxdnode.node.offsite_backups.restore_plan import (
     Existing,
@@ -37,6 +37,8 @@ from lxdnode.node.offsite_backups.restore_plan import (
     RestoreOptions,
     check_overwritable,
     describe,
+    instance_warnings,
+    is_same_instance,
     location_of,
 )
 from lxdnode.node.operations.cancellation import interruptible
@@ -46,6 +48,7 @@ from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.records import to_driver_volume
 from lxdnode.node.storage.transfer import scratch_volume, size_of
+from lxdnode.node.store.tables import View
 
 _ROOTFS = "rootfs"
 _MAX_PATH = 4000
@@ -80,6 +83,10 @@ class _Place:
     size: int
     change: RestoreChange
     mounts: Sequence[str] = ()
+
+    def with_warnings(self, warnings: list[str]) -> "_Place":
+        """Return the place with warnings for the plan."""
+        return replace(self, change=msgspec.structs.replace(self.change, warnings=warnings))
 
 
 class _ReadOnly(Invalid):
@@ -189,12 +196,13 @@ class FileRestores:
             existing = Planner(view, member, backup.manifest, options).existing(saved, name)
             if existing is None:
                 raise not_found("Storage pool volume", name)
-            return self._in_volume(existing, options, "", path.lstrip("/"), path)
-        instance = expand(view, instance_db.find(view, options.project, options.name))
+            return self._in_volume(existing, options, "", path.lstrip("/"), path).with_warnings(existing.warnings)
+        instance = _destination(view, backup.manifest.instance, options)
         prefix = path.rstrip("/") + "/"
         points = (_mount_point(one) for one in instance.devices.values() if one.get("type") == "disk")
         mounts = [point.removeprefix(prefix) for point in points if point != "/" and point.startswith(prefix)]
-        return replace(self._in_instance(instance, options, path), mounts=mounts)
+        place = replace(self._in_instance(instance, options, path), mounts=mounts)
+        return place.with_warnings(instance_warnings(instance, backup.manifest.instance, options))
 
     def _in_instance(self, instance: Expanded, options: RestoreOptions, path: str) -> _Place:
         view = self._node.store.view()
@@ -244,6 +252,20 @@ class FileRestores:
             if root_volume(intents.readable(self._node, place.id)) != place.volume:
                 raise NodeError("The instance was renamed during the restore. Repeat it")
             return expand(self._node.store.view(), place.id).local.get(DISK_IDMAP, "")
+
+
+def _destination(view: View, saved: SavedInstance, options: RestoreOptions) -> Expanded:
+    """Return the instance to write into. Only the client may choose another one than the saved instance."""
+    name = options.name
+    if view.find(INSTANCES.kind, name, options.project) is None:
+        raise NotFound(f'Instance "{name}" not found. Restore all of it first, or choose another with --name')
+    instance = expand(view, instance_db.find(view, options.project, name))
+    if not (options.is_named or is_same_instance(instance, saved)):
+        raise Invalid(
+            f'Instance "{name}" is not the one in the backup, but has its name. '
+            f"To write into it anyway, add --name {name}"
+        )
+    return instance
 
 
 def _check_has_files(kind: str) -> None:

@@ -19,6 +19,7 @@ from lxdnode.node.exports import importer
 from lxdnode.node.instances import groups
 from lxdnode.node.instances.config import applicability
 from lxdnode.node.instances.config.validation import find_profiles_for_create, missing_networks
+from lxdnode.node.instances.config.volatile import UUID
 from lxdnode.node.instances.db import InstanceSpec
 from lxdnode.node.instances.records import INSTANCES, Expanded, apply_profiles, expand
 from lxdnode.node.members.db import is_clustered, name_of
@@ -70,6 +71,7 @@ class RestoreOptions:
         no_snapshot: Keep no snapshot of what is replaced.
         keep_volumes: Attach the volumes that exist as they are.
         keep_addresses: The instance is no copy, so it keeps its addresses, and may break its placement group.
+        is_named: The client has given `name`.
         is_copy: The instance gets another name or project than its original has.
         volume: Restore only the volume with this saved ID.
         volume_names: The name for each volume, by its saved ID.
@@ -88,6 +90,7 @@ class RestoreOptions:
     no_snapshot: bool = False
     keep_volumes: bool = False
     keep_addresses: bool = False
+    is_named: bool = False
     is_copy: bool = False
     volume: str = ""
     volume_names: Mapping[str, str] = field(default_factory=dict)
@@ -125,6 +128,11 @@ class Existing:
     def label(self) -> str:
         """The volume's name as the command takes it."""
         return f"{self.pool}/{self.record.name}"
+
+    @property
+    def warnings(self) -> list[str]:
+        """What a plan that uses the volume says about it."""
+        return [] if self.is_same else ["It is another volume than the one that was saved"]
 
 
 @dataclass(frozen=True)
@@ -208,6 +216,17 @@ def check_expected(options: RestoreOptions, changes: Sequence[RestoreChange]) ->
     risky = (one for one in changes if one.action == "overwrite" or one.used_by or one.warnings)
     if options.expected is not None and any(one not in options.expected for one in risky):
         raise PreconditionFailed("The plan of the restore has changed since it was shown. Repeat the command")
+
+
+def is_same_instance(present: Expanded, saved: SavedInstance) -> bool:
+    """Return whether an instance is the saved one, or what a restore under the same name has made of it."""
+    return present.id == saved.id or present.local.get(UUID) == saved.own.config.get(UUID)
+
+
+def instance_warnings(present: Expanded, saved: SavedInstance, options: RestoreOptions) -> list[str]:
+    """Return a plan's warning if the instance that it overwrites only has the name of the saved one."""
+    is_expected = options.is_copy or is_same_instance(present, saved)
+    return [] if is_expected else ["It is another instance than the one that was saved"]
 
 
 def check_overwritable(existing: Existing, options: RestoreOptions) -> None:
@@ -326,6 +345,7 @@ class Planner:
         spec = self._spec(saved, volumes)
         warnings = [*warnings, *missing_networks(self._view, spec.project, spec.devices)]
         if present := self._present.get(saved.id):
+            warnings += instance_warnings(present, saved, self._options)
             return PlannedInstance(saved, spec, present.id, True, [*self._losses(present, spec), *warnings])
         return PlannedInstance(saved, spec, str(uuid.uuid4()), warnings=warnings)
 
@@ -376,8 +396,7 @@ class Planner:
         fate = fate_of(existing, self._options, has_data=has_data)
         if existing:
             record = _volume_record(self._view, saved.record, existing.pool, self._project, name)
-            warnings = [] if existing.is_same else ["It is another volume than the one that was saved"]
-            return PlannedVolume(saved, fate, existing.id, existing.pool, record, existing.others, warnings)
+            return PlannedVolume(saved, fate, existing.id, existing.pool, record, existing.others, existing.warnings)
         pool = self._pool(saved.pool)
         record = _volume_record(self._view, saved.record, pool, self._project, name)
         if not has_data:

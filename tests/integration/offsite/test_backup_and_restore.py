@@ -350,6 +350,43 @@ def test_backups_do_not_pass_to_the_instance_that_has_an_earlier_name(cluster: C
 
 
 @pytest.mark.release
+def test_files_go_into_a_new_object_of_the_same_name_only_on_request(cluster: Cluster) -> None:
+    server = cluster[1]
+    note = server.mounted / "storage-pools/default/custom/default_reused/note"
+
+    def create(text: str) -> None:
+        server.lxc("storage", "volume", "create", "default", "reused", "--target", "m1")
+        server.lxc("init", "--empty", "reused", "--target", "m1")
+        server.lxc("storage", "volume", "attach", "default", "reused", "reused", "/data")
+        note.write_text(text)
+
+    def delete() -> None:
+        server.lxc("delete", "reused")
+        server.lxc("storage", "volume", "delete", "default", "reused")
+
+    create("old")
+    backup(server, "run", "reused")
+    delete()
+    assert "Restore all of it first" in refused(server, "restore", "reused", "--file", "/data/note")
+    backup(server, "restore", "reused")
+    note.unlink()
+    backup(server, "restore", "reused", "--file", "/data/note")
+    assert note.read_text() == "old"
+    assert "another instance" not in backup(server, "restore", "reused", "--replace", "--dry-run")
+    delete()
+
+    create("new")
+    assert "It is another instance" in backup(server, "restore", "reused", "--replace", "--dry-run")
+    for name, path in (("reused", "/data/note"), ("default/reused", "/note")):
+        note.write_text("new")
+        assert "anyway" in refused(server, "restore", name, "--file", path)
+        assert note.read_text() == "new"
+        assert "It is another" in backup(server, "restore", name, "--file", path, "--name", "reused")
+        assert note.read_text() == "old"
+    delete()
+
+
+@pytest.mark.release
 def test_copy_goes_to_another_member_project_and_driver(cluster: Cluster, web: Expected) -> None:
     server = cluster[1]
     server.post("/1.0/projects", {"name": "other"})
