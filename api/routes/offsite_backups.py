@@ -378,11 +378,15 @@ def _choose_member(request: ApiRequest, view: View, found: Found, options: Resto
     is_copy = options.name and not options.keep_addresses
     group = expanded_value(view, instance, PLACEMENT_GROUP) if instance and is_copy else ""
     workload = placement.Workload(options.project, config={PLACEMENT_GROUP: group} if group else {})
+    target = request.query.get("target")
     if is_in_place and options.name and (id := view.find(INSTANCES.kind, options.name, options.project)):
-        return expand(view, id).record.member
+        owner = expand(view, id).record.member
+        if target and target != name_of(view, owner):
+            raise Invalid(f'Instance "{options.name}" is on {name_of(view, owner)}. Leave out --target, or use --name')
+        return owner
     if request.caller.member is not None:
         return node.member  # The forwarding member has chosen.
-    if target := request.query.get("target"):
+    if target:
         if not request.may(Entitlement.CHOOSE_MEMBER):
             restrictions.check_action(view, options.project, restrictions.TARGET)
         return placement.resolve_target(view, node, workload, target)
