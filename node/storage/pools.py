@@ -14,7 +14,7 @@ import trio
 
 from lxdnode.drivers.config import is_true, parse_size
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage.base import NO_PROJECT_QUOTAS, Driver
+from lxdnode.drivers.storage.base import NO_PROJECT_QUOTAS, Driver, Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
 from lxdnode.drivers.storage.registry import find
@@ -206,6 +206,9 @@ async def recover_volume_rename(driver: Driver, right: HostVolume, stale: HostVo
     """
     if not await driver.has_volume(right) and await driver.has_volume(stale):
         await driver.rename_volume(stale, right.name)
+    elif stale.kind is Kind.SNAPSHOT:
+        with suppress(OSError):  # The interruption may have left the directory of an instance's snapshots empty.
+            await trio.Path(driver.path(stale).parent).rmdir()
 
 
 async def apply_size(driver: Driver, volume: Volume) -> None:

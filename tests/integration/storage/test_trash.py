@@ -432,8 +432,14 @@ def test_killed_daemon_or_failed_rename_loses_nothing(pair: Cluster) -> None:
             api.request(method, api.get("/1.0/trash")[0] if body else "/1.0/instances/web", body)
             within(30, "only the snapshot is renamed", held.read_text)
             api.kill()
+        # As if the kill had come just before the removal of the emptied directory.
+        emptied = api.directory / "storage-pools/default/snapshots/web"
+        if method == "DELETE":
+            emptied.mkdir()
         api.start().wait_ready()
         assert (names(api), api.get("/1.0/instances")) == (["web"], [])
+        assert not emptied.exists()
+        assert not (api.directory / "snapshots/web").is_symlink()
     with at(api, "fail"):
         assert "the volume is busy" in refusal(api, "restore web")
     check_restores(api, "web")
