@@ -258,8 +258,12 @@ class VolumeShifter:
         if is_same(_volume_idmap(volume), wanted) and id not in self._shifts.unfinished_ids():
             return
         self._check_unused(instance, id, volume)
-        # A copy relies on the recorded ID map and may take a long time.
-        if work := self._node.locks.other_holder(id):
+        work = self._node.locks.other_holder(id)
+        if work in (Action.SNAPSHOT, Action.SCHEDULED, Action.REPLICATE):  # These can begin without a client.
+            async with self._node.locks.hold_briefly(id):
+                await self._shift_for(instance, id, wanted)  # The volume may have changed during the wait.
+            return
+        if work:  # A copy relies on the recorded ID map and may take a long time.
             raise DriverError(
                 f'Storage volume "{volume.name}" is busy ({work}): try again when that operation has finished'
             )

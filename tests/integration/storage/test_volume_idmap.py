@@ -169,6 +169,18 @@ def test_volume_is_not_shifted_during_copy(server: Daemon, launch: Launch, files
     server.delete(f"{URL}/copied")
 
 
+def test_start_waits_for_a_snapshot_before_it_shifts(server: Daemon, launch: Launch, files: Path) -> None:
+    server.lxc("stop", "--force", launch("other", OTHER))
+    run(server, launch("one"), "head -c 600000 /dev/urandom > /srv/f")
+    server.lxc("stop", "--force", "one")
+    server.patch("/1.0/storage-pools/over", {"config": {"rsync.bwlimit": "200"}})
+    _status, headers, _body = server.request("POST", f"{URL}/vol/snapshots", {"name": "slow"})
+    server.put("/1.0/containers/other/state", {"action": "start"})
+    assert server.get(f"{headers['location']}/wait")["status"] == "Success"
+    server.patch("/1.0/storage-pools/over", {"config": {"rsync.bwlimit": "0"}})
+    assert run(server, "other", "stat -c %u /srv/f") == "0\n"
+
+
 @pytest.mark.release
 def test_copied_volume_is_shifted_to_its_user(server: Daemon, launch: Launch) -> None:
     launch("one")
