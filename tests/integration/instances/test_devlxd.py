@@ -264,7 +264,8 @@ def test_guest_reports_readiness_until_it_restarts(make: Make) -> None:
     assert report('{"state": "Started"}') == 200
     assert statuses() == {("Running", 103)}
     report('{"state": "Ready"}')
-    first = guest.pid
+    first_start = guest.api.get(guest.url)["last_used_at"]
     guest.api.lxc("exec", guest.name, "--", "reboot", "-n", "-f", check=False)
-    within(30, "the guest has rebooted", lambda: guest.pid not in (0, first))
+    # The new PID is visible before the start is committed.
+    within(30, "the reboot is recorded", lambda: guest.api.get(guest.url)["last_used_at"] != first_start)
     assert statuses() == {("Running", 103)}
