@@ -105,13 +105,13 @@ class NetworkRepairer:
             self._rules_changed |= of_rules
             self._wakeup.set()
 
-    async def _wake_when_discovered(self, wakeup: trio.Event) -> None:
+    async def _wake_when_discovered(self, discovered: trio.Event) -> None:
         """Trigger a check once running instances are known.
 
-        A bridge recreated at daemon startup has lost its ports.
+        A bridge recreated at daemon startup has lost its ports, and earlier checks have left out the devices.
         """
-        await wakeup.wait()
-        self._wakeup.set()
+        await discovered.wait()
+        self.request_check()
 
     async def _wait_for_trigger(self) -> None:
         """Wait until a notification arrives, a dnsmasq exits, or a network's backoff ends."""
@@ -150,6 +150,8 @@ class NetworkRepairer:
         forwarding = {name for name, bridge in self._running.items() if bridge.policy.forwarded}
         if looped := [nic.host_name for _name, nic in instances.bridged() if nic.link in forwarding]:
             await trio.to_thread.run_sync(ports.enable_hairpin, looped)
+        if not instances.discovered.is_set():  # Instances that died with the host still have their state files.
+            return
         await trio.to_thread.run_sync(host_routes.restore_all, self._node.directory / "devices")
         if listing is not None:
             await self._restore_device_rules(listing)

@@ -32,9 +32,11 @@ from lxdnode.node.instances.driver import idmap_shift
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import STOPPED, expand
 from lxdnode.node.instances.running import preflight, status_writer
+from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.running.status_writer import StatusReport, StatusWriter
 from lxdnode.node.instances.volumes.root_volume import RootVolumes
 from lxdnode.node.moves.target import MoveTarget
+from lxdnode.node.networks.repairs import NetworkRepairer
 from lxdnode.node.offsite_backups.restore import Restores
 from lxdnode.node.projects import trash
 from lxdnode.node.reconcile import schedules
@@ -371,3 +373,14 @@ def break_ingress_filter(interface: str) -> None:
 def disable_garbage_collection() -> None:
     """Never free reference cycles after the start, which a quiet daemon does not do for hours."""
     vars(garbage_collector)["_GC_THRESHOLDS"] = (0, 0, 0)
+
+
+def check_networks_before_discovery() -> None:
+    """Look for running instances only after the first check of the networks, as a host with many of them does."""
+    checked = trio.Event()
+
+    async def note_check(*_args: object) -> None:
+        checked.set()
+
+    NetworkRepairer._check = after(NetworkRepairer._check, note_check)
+    Runner._reattach_all = before(Runner._reattach_all, lambda *_args: checked.wait())

@@ -1,14 +1,17 @@
 """Networks are repaired after other software on the host damages or blocks them."""
 
 import os
+import re
 import signal
 import time
+from pathlib import Path
 
 import pytest
 
 from tests.harness.api_paths import NETWORKS
 from tests.harness.bridges import QUIET, inside, links
 from tests.harness.daemons import Daemon, within
+from tests.harness.programs import faults, patched_daemon
 
 pytestmark = pytest.mark.slow
 
@@ -47,6 +50,33 @@ def test_deleted_bridge_and_rules_are_restored_with_containers(server: Daemon, f
         within(30, "the container reaches the host after the daemon restart", reaches_the_host)
     finally:
         server.lxc("delete", "--force", "joined")
+
+
+def test_device_rules_are_restored_only_for_instances_that_outlived_the_daemon(
+    server: Daemon, fingerprint: str
+) -> None:
+    def restored() -> list[str]:
+        return re.findall(r"restored the firewall rules of a device.* instance=(\w+)", server.output()[logged:])
+
+    nic = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0", "name": "eth0", "security.mac_filtering": "true"}
+    body = {"source": {"type": "image", "fingerprint": fingerprint}, "devices": {"eth0": nic}, "start": True}
+    program = server.program
+    try:
+        for name in ("alive", "dead"):
+            server.post("/1.0/instances", {"name": name, "config": {"boot.autostart": "false"}, **body})
+        pid = server.get("/1.0/instances/dead/state")["pid"]
+        server.kill()
+        os.kill(pid, signal.SIGKILL)
+        within(30, "the container has exited", lambda: not Path(f"/proc/{pid}").exists())
+        inside(server, "nft", "flush", "ruleset")
+        logged = len(server.output())
+        server.program = patched_daemon(faults.check_networks_before_discovery)
+        server.start().wait_ready()
+        within(30, "the running container's rules are restored", lambda: "alive" in restored())
+        assert restored() == ["alive"]
+    finally:
+        server.program = program
+        server.lxc("delete", "--force", "alive", "dead")
 
 
 def _sorted(ruleset: str) -> list[str]:
