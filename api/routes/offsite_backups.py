@@ -382,7 +382,7 @@ def _choose_member(request: ApiRequest, view: View, found: Found, options: Resto
     if is_in_place and options.name and (id := view.find(INSTANCES.kind, options.name, options.project)):
         owner = expand(view, id).record.member
         if target and target != name_of(view, owner):
-            raise Invalid(f'Instance "{options.name}" is on {name_of(view, owner)}. Leave out --target, or use --name')
+            raise Invalid(f'Instance "{options.name}" is not on {target}. Leave out --target, or use --name')
         return owner
     if request.caller.member is not None:
         return node.member  # The forwarding member has chosen.
