@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.harness.chaos.random_workload.backup_operations import Restore
+from tests.harness.chaos.random_workload.backup_operations import Restore, saved_contents
 from tests.harness.chaos.random_workload.generator import Backup
 from tests.harness.chaos.random_workload.instance_operations import change_state
 from tests.harness.chaos.random_workload.model import Disk, Item, Limits, Model, Snapshot, Tree, separated
@@ -91,6 +91,13 @@ def restore(*, names_volumes: bool = False, error: ApiError | None = None) -> Op
 def test_restore_is_all_or_nothing(seen: list[Item], after_success: bool, after_kill: bool) -> None:
     assert allows(Model([WEB, DATA]), [restore()], seen) == after_success
     assert allows(Model([WEB, DATA]), [restore(error=FAILURE)], seen, is_killed=True) == after_kill
+
+
+@pytest.mark.parametrize(("data", "is_right"), [(frozenset(), True), (NEW, False)])
+def test_restore_creates_an_empty_volume_for_a_disk_that_had_none(data: frozenset[str], is_right: bool) -> None:
+    backup = Backup("id", [saved_contents(Model([WEB]), WEB)], {})
+    operation = Restore("default", "web", "m1", {}, 9, replaces=True).operation(backup)
+    assert allows(Model(), [operation], [WEB, replace(DATA, data=data)]) == is_right
 
 
 @pytest.mark.parametrize("names_volumes", [False, True])

@@ -29,17 +29,25 @@ _FATES = ("new", "same", "own", "named")
 """A saved volume is created, or overwrites itself, the restored instance's volume of its name, or one that is named."""
 
 
+def saved_contents(model: Model, item: Item) -> list[Item]:
+    """Return what a backup of an item has: the item, followed by the volumes of its disks.
+
+    A volume has no data if it has opted out, or if it did not exist. A restore creates an empty one for both.
+    """
+    saved = [replace(one.copy(), snapshots={}, is_running=False) for one in (item, *model.attached(item))]
+    for volume in saved[1:]:
+        volume.data = None if volume.config.get(SCHEDULE) == "@never" else volume.data
+    missing = sorted({(disk.pool, disk.volume) for disk in item.disks.values() if not model.resolve(item, disk)})
+    return [*saved, *(Item("volume", item.project, name, pool, item.member, None) for pool, name in missing)]
+
+
 def back_up(g: Generator) -> Operation:
     g.require(len(g.backups) < MOST + 2)
     one = g.instance() if g.chance(0.75) else g.volume()
     number = g.number()
 
     def effect(model: Model) -> None:
-        now = model.find(one)
-        saved = [replace(item.copy(), snapshots={}, is_running=False) for item in (now, *model.attached(now))]
-        for volume in saved[1:]:
-            volume.data = None if volume.config.get(SCHEDULE) == "@never" else volume.data
-        model.captured[number] = saved
+        model.captured[number] = saved_contents(model, model.find(one))
 
     is_volume = one.kind == "volume"
     path = f"{BACKUPS}?project={one.project}" + (f"&target={one.member}" if is_volume else "")
