@@ -266,9 +266,10 @@ class Protocol:
             event, self._lookahead = self._lookahead or self._next_event(), None
             if event is h11.NEED_DATA:
                 if self._h11.they_are_waiting_for_100_continue:
-                    await self._client.write(
-                        self._h11.send(h11.InformationalResponse(status_code=100, headers=[])) or b""
-                    )
+                    try:
+                        await self._client.write(self._encode(h11.InformationalResponse(status_code=100, headers=[])))
+                    except (trio.BrokenResourceError, trio.ClosedResourceError):
+                        return {"type": "http.disconnect"}
                 data = await self._client.read()
                 if not data:
                     return {"type": "http.disconnect"}
