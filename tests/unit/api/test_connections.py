@@ -11,7 +11,7 @@ import trio.testing
 from quart.wrappers import Response
 
 from lxdnode.api import responses
-from lxdnode.api.request import ApiRequest
+from lxdnode.api.request import ApiRequest, ClientDisconnected
 from lxdnode.api.server import listener
 from lxdnode.api.server.listener import bind_unix
 from lxdnode.node.errors import NodeError
@@ -53,13 +53,25 @@ async def work(call: ApiRequest) -> Response:
     return responses.empty()
 
 
+@route("POST", "/late")
+async def read_late(call: ApiRequest) -> Response:
+    node_of(call).seen.append("began")
+    await node_of(call).gate.wait()
+    try:
+        await call.json(dict)
+    except Exception as error:
+        node_of(call).seen.append(type(error).__name__)
+        raise
+    return responses.empty()
+
+
 @route("POST", "/guest", allow_untrusted=True)
 async def work_for_guests(call: ApiRequest) -> Response:
     await call.json(dict)
     return responses.empty()
 
 
-ROUTES = routes_of(a=count_bytes, b=send_bytes, c=wait_long, d=work, e=work_for_guests)
+ROUTES = routes_of(a=count_bytes, b=send_bytes, c=wait_long, d=work, e=work_for_guests, f=read_late)
 
 
 def watch(site: ApiMember) -> list[str]:
@@ -131,6 +143,19 @@ async def test_continue_response_is_sent_only_when_body_is_read(tmp_path: Path) 
                 assert (await client.read_response()).metadata == 5
             else:
                 assert first.status_code == 404
+
+
+async def test_client_that_misses_the_continue_response_has_disconnected(tmp_path: Path) -> None:
+    async with single_member(tmp_path, ROUTES) as site:
+        seen = watch(site)
+        client = await site.connect()
+        headers = [("host", "l"), ("content-length", "2"), ("expect", "100-continue")]
+        await client.send(h11.Request(method="POST", target="/late", headers=headers))
+        await within(2, lambda: seen == ["began"])
+        await client.stream.aclose()
+        site.node.gate.set()  # type: ignore[attr-defined]
+        await within(2, lambda: len(seen) == 2)
+        assert seen[1] == ClientDisconnected.__name__
 
 
 async def test_long_poll_is_cancelled_on_disconnect(tmp_path: Path) -> None:
