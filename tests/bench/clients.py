@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from http.client import HTTPSConnection
 from pathlib import Path
@@ -84,16 +84,24 @@ class Client:
             self._socket.connect(self._path)
             self._file = self._socket.makefile("rb")
         self._socket.sendall(head.encode() + data)
-        status, length = self._file.readline(), 0
+        status = self._file.readline()
+        length = None
         while line := self._file.readline().strip():
             if line.lower().startswith(b"content-length:"):
                 length = int(line.split(b":")[1])
         if not status:
             raise ConnectionResetError("closed without an answer")
-        response = self._file.read(length)
+        response = b"".join(self._chunks()) if length is None else self._file.read(length)
         if int(status.split()[1]) >= 400:
             raise Refused(json.loads(response)["error"])
         return response
+
+    def _chunks(self) -> Iterator[bytes]:
+        """Yield the parts of a chunked body, as the daemon sends a long list."""
+        while size := int(self._file.readline(), 16):
+            yield self._file.read(size)
+            self._file.readline()
+        self._file.readline()
 
 
 def create(end: float, sockets: Sequence[str], count: int) -> dict[str, Any]:

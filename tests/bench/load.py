@@ -74,7 +74,7 @@ def _run(cluster: Cluster, directory: Path, options: argparse.Namespace) -> int:
     lost = _lost(cluster, seen)
     print(f"acknowledged {sum(len(one.get('alive', [])) + len(one.get('gone', [])) for one in seen)}, lost {len(lost)}")
     terms = {member.get("/internal/cluster/status")["store"]["term"] for member in cluster.members}
-    return 0 if not lost and not late and terms == {before[0]["store"]["term"]} else 1
+    return 0 if all(seen) and not lost and not late and terms == {before[0]["store"]["term"]} else 1
 
 
 def _furnish(cluster: Cluster, directory: Path, options: argparse.Namespace) -> None:
