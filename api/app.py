@@ -32,6 +32,8 @@ from lxdnode.node.settings.settings import Settings
 from lxdnode.node.store.schema_version import unreleased_peer_message
 
 logger = structlog.get_logger(__name__)
+_REQUESTS_PER_PASS = 4
+"""Requests that start in one iteration of the event loop. Each takes about a millisecond before it first waits."""
 _FORM = "application/x-www-form-urlencoded"
 _FORM_SIZES = range(1, 64 * 2**10)
 """Body sizes that are parsed as a form. Larger ones are files: curl labels every body as a form."""
@@ -125,6 +127,11 @@ class App(QuartTrio):
         """Lock that untrusted clients acquire before each request.
 
         It changes hands once per event loop iteration, which spreads a burst of requests over many iterations.
+        """
+        self.request_turns = trio.Semaphore(_REQUESTS_PER_PASS)
+        """The same for the start of every request, but with several turns per iteration.
+
+        A commit answers many clients at once, so their next requests arrive together, and Raft would wait for them all.
         """
         self.routes: dict[str, Route] = {}
         """Route declarations by endpoint name."""

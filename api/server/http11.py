@@ -121,6 +121,8 @@ class Protocol:
             if not isinstance(event, h11.Request):
                 return
             self._client.begin_request(event.method)
+            async with self._app.request_turns:
+                pass
             await self._run_request(event)
 
     async def _take_turn(self) -> None:

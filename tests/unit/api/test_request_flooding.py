@@ -165,3 +165,25 @@ async def test_simultaneous_untrusted_bodies_do_not_block_event_loop(tmp_path: P
         async with assert_loop_responsive(0.3), trio.open_nursery() as nursery:
             for one in strangers:
                 nursery.start_soon(finish, one.stream)
+
+
+async def test_simultaneous_requests_start_over_several_passes_of_the_event_loop(tmp_path: Path) -> None:
+    started = [0]
+
+    class Passes(trio.abc.Instrument):
+        def before_io_wait(self, timeout: float) -> None:
+            started.append(0)
+
+    async def count(call: ApiRequest) -> Response:
+        started[-1] += 1
+        return responses.empty()
+
+    async with single_member(tmp_path, routes_of(count=route("POST", "/count")(count))) as site:
+        clients = [await site.connect() for _ in range(40)]
+        trio.lowlevel.add_instrument(Passes())
+        async with trio.open_nursery() as nursery:
+            for client in clients:
+                nursery.start_soon(client.request, "POST", "/count")
+
+    assert sum(started) == len(clients)
+    assert max(started) <= len(clients) / 4
