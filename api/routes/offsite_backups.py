@@ -381,7 +381,7 @@ def _choose_member(request: ApiRequest, view: View, found: Found, options: Resto
     target = request.query.get("target")
     if is_in_place and options.name and (id := view.find(INSTANCES.kind, options.name, options.project)):
         owner = expand(view, id).record.member
-        if target and target != name_of(view, owner):
+        if target and not placement.is_in_target(view, owner, target):
             raise Invalid(f'Instance "{options.name}" is not on {target}. Leave out --target, or use --name')
         return owner
     if request.caller.member is not None:

@@ -279,6 +279,12 @@ def resolve_target(
     return number
 
 
+def is_in_target(view: View, number: int, target: str) -> bool:
+    """Return whether `?target=` names the member with ID `number`, or one of its cluster groups."""
+    groups = (GROUP_PREFIX + group for group in settings_of(view, number).groups)
+    return target == member_db.name_of(view, number) or target in groups
+
+
 def check_target(view: View, project: str, number: int) -> int:
     """Check that a project may put instances on the member with ID `number`, and return that ID.
 

@@ -320,6 +320,8 @@ def test_backups_follow_renamed_objects_and_tell_equal_names_apart(cluster: Clus
     (server.mounted / "storage-pools/default/custom/default_single/origin").unlink()
     assert "has no backup" in refused(server, "restore", "first", "--replace")
     assert "is not on m2" in refused(server, "restore", "second", "--replace", "--target", "m2")
+    assert "is not on @other" in refused(server, "restore", "second", "--replace", "--target", "@other")
+    backup(server, "restore", "second", "--replace", "--target", "@default", "--dry-run")
     backup(server, "restore", "second", "--replace", "--target", "m1")
     assert server.get("/1.0/instances/second")["devices"]["twin"]["source"] == "single"
     assert (server.mounted / "storage-pools/default/custom/default_single/origin").read_text() == "m1"
