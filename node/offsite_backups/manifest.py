@@ -161,7 +161,7 @@ class Manifest(msgspec.Struct):
         return [volume for volume in self.volumes if id in ("", volume.id)]
 
     def missing(self) -> list[SavedVolume]:
-        """Return the instances' volumes whose files the backup lacks. Of some, it may know only the name."""
+        """Return the instances' volumes whose files the backup lacks. Those that did not exist have no ID."""
         missing = {(one.pool, one.record.name): one for one in self.left_out}
         devices = (device for one in self.instances for device in one.expanded_devices.values())
         for disk in filter(attaches_volume, devices):

@@ -25,6 +25,7 @@ from lxdnode.node.instances.records import INSTANCES, Expanded, apply_profiles, 
 from lxdnode.node.members.db import is_clustered, name_of
 from lxdnode.node.offsite_backups.manifest import Manifest, SavedInstance, SavedVolume
 from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.projects import limits
 from lxdnode.node.projects.records import PROFILES_FEATURE, VOLUMES_FEATURE, effective_project
 from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.records import POOLS, Volume, volume_prefix
@@ -398,6 +399,11 @@ class Planner:
             record = _volume_record(self._view, saved.record, existing.pool, self._project, name)
             return PlannedVolume(saved, fate, existing.id, existing.pool, record, existing.others, existing.warnings)
         pool = self._pool(saved.pool)
+        if not saved.id and (limit := limits.disk_limit_key(self._view, self._project, pool)):
+            raise Invalid(
+                f'Volume "{pool}/{name}" was missing at the time of the backup, and project "{self._project}" needs '
+                f"its size for {limit}. Create the volume with a size, then repeat the command"
+            )
         record = _volume_record(self._view, saved.record, pool, self._project, name)
         if not has_data:
             config = {key: value for key, value in record.config.items() if key not in keys.IDMAP_KEYS}

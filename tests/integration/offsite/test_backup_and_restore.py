@@ -852,6 +852,32 @@ def test_restore_spares_the_volumes_of_other_instances(cluster: Cluster) -> None
     remove(server, "one two copy", "rows media copy-rows copy-media")
 
 
+@pytest.mark.slow
+def test_restore_asks_for_the_size_of_a_volume_that_was_missing(cluster: Cluster) -> None:
+    server = cluster[1]
+    limited = {"features.profiles": "false", "limits.disk.pool.fast": "100MiB"}
+    server.post("/1.0/projects", {"name": "sized", "config": limited})
+    volume = ("fast", "gone", "--project", "sized")
+    server.lxc("init", "--empty", "bereft", "--target", "m1", "--project", "sized")
+    server.lxc("storage", "volume", "create", *volume, "size=10MiB", "--target", "m1")
+    server.lxc("storage", "volume", "attach", *volume, "bereft", "/data")
+    server.lxc("project", "set", "sized", "trash.retention=1d")
+    server.lxc("delete", "bereft", "--project", "sized")
+    server.lxc("project", "unset", "sized", "trash.retention")
+    server.lxc("storage", "volume", "delete", *volume)
+    server.command("trash", "restore", "bereft", "--project", "sized")
+    backup(server, "run", "bereft", "--project", "sized")
+    server.lxc("delete", "bereft", "--project", "sized")
+
+    restore = ("restore", "bereft", "--project", "sized")
+    assert 'Volume "fast/gone" was missing' in refused(server, *restore)
+    server.lxc("storage", "volume", "create", *volume, "size=10MiB", "--target", "m1")
+    assert "Attach the existing volume fast/gone" in backup(server, *restore)
+
+    server.lxc("delete", "bereft", "--project", "sized")
+    server.lxc("storage", "volume", "delete", *volume)
+
+
 @pytest.mark.release
 def test_rollback_deletes_a_new_volume_that_a_profile_names(cluster: Cluster) -> None:
     server = cluster[1]

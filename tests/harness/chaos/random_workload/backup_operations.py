@@ -10,6 +10,8 @@ from tests.harness.chaos.random_workload.generator import MOST, Backup, Builder,
 from tests.harness.chaos.random_workload.instance_operations import configure, guest_directory, mounted_at, visible
 from tests.harness.chaos.random_workload.model import (
     BEFORE_RESTORE,
+    FAST,
+    LIMITED,
     MEMBERS,
     UNNAMED,
     Disk,
@@ -39,6 +41,12 @@ def saved_contents(model: Model, item: Item) -> list[Item]:
         volume.data = None if volume.config.get(SCHEDULE) == "@never" else volume.data
     missing = sorted({(disk.pool, disk.volume) for disk in item.disks.values() if not model.resolve(item, disk)})
     return [*saved, *(Item("volume", item.project, name, pool, item.member, None) for pool, name in missing)]
+
+
+def lacks_size(backup: Backup) -> bool:
+    """Return whether a restore would ask for the size of a volume that did not exist, to check the project's limit."""
+    missing = (item for items in backup.contents for item in items if not item.id)
+    return any((item.project, item.pool) == (LIMITED, FAST) for item in missing)
 
 
 def back_up(g: Generator) -> Operation:

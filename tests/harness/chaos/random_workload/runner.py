@@ -450,7 +450,8 @@ class Workload:
         for one in self._model.live("volume"):
             for name in one.snapshots:
                 yield required(storage_operations.snapshot_restore(one, name))
-        for backup in [one for one in generator.backups.values() if not one.is_group]:
+        restorable = [one for one in generator.backups.values() if not backup_operations.lacks_size(one)]
+        for backup in [one for one in restorable if not one.is_group]:
             yield required(
                 backup_operations.copy_restore(generator, backup, backup.contents[0][0].project, next(names))
             )
