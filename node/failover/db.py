@@ -728,11 +728,14 @@ def _roll_back_to_replica(tx: Tx, replica: Replica, volume: VolumeRef, snapshots
     copy = copy_of(replica, volume)
     assert copy is not None
     _set_file_state(tx, volume, copy.state)
-    for id in [snapshot.id for snapshot in snapshots if not copy_of(replica, snapshot)]:
+    for snapshot in snapshots:
+        is_copied = copy_of(replica, snapshot) is not None
         if volume.kind is Kind.CONTAINER:
-            snapshot_db.delete_record(tx, volume.id, id)
-        else:
-            tx.delete(VOLUME_SNAPSHOTS, id, volume.id)
+            # The old member may be about to delete the record, which would leave the promoted copy as an orphan.
+            if not is_copied or snapshot_db.get(tx, volume.id, snapshot.id).phase == "deleting":
+                snapshot_db.delete_record(tx, volume.id, snapshot.id)
+        elif not is_copied:
+            tx.delete(VOLUME_SNAPSHOTS, snapshot.id, volume.id)
 
 
 def _set_file_state(tx: Tx, volume: VolumeRef, state: Mapping[str, str]) -> None:

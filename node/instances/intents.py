@@ -14,13 +14,13 @@ import msgspec
 
 from lxdnode.node.errors import NodeError, NotFound, Superseded, Unavailable
 from lxdnode.node.failover.records import VolumeRef
-from lxdnode.node.instances.records import INSTANCES, Instance, expand
+from lxdnode.node.instances.records import INSTANCES, Instance
 from lxdnode.node.local_state import LocalState, N, StateKind, log_recovery_errors
 from lxdnode.node.state import Node
 from lxdnode.node.storage import disks
 from lxdnode.node.storage.volume_snapshots import ShiftIntent
 from lxdnode.node.storage.volumes import volumes_with_intents
-from lxdnode.node.store.tables import View
+from lxdnode.node.store.tables import Tx, View
 
 
 class VolumeIntent(msgspec.Struct):
@@ -224,16 +224,19 @@ def check_no_pending_shift(local_state: LocalState, id: str) -> None:
         )
 
 
-def current(node: Node, id: str) -> Instance:
+def current(node: Node, id: str, tx: Tx | None = None) -> Instance:
     """Return an instance's database record, checking that the instance is still on this member.
 
     Call this after acquiring the instance's lock, because the previous holder may have changed the record.
+    That lock does not prevent a failover, which only a check within the transaction `tx` is sure to notice.
 
     Raises:
         NotFound: The instance has been deleted.
         Superseded: The instance is on another member now.
     """
-    instance = expand(node.store.view(), id).record
+    instance = (tx or node.store.view()).get(INSTANCES, id)
+    if instance is None:
+        raise NotFound
     if instance.member != node.member:
         raise Superseded(f"Instance '{instance.name}' has just moved to another member. Repeat the command")
     return instance

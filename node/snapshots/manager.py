@@ -20,7 +20,7 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.driver.handle import InstanceHandle
-from lxdnode.node.instances.intents import SHIFTS, SNAPSHOTS, SnapshotIntent, readable
+from lxdnode.node.instances.intents import SHIFTS, SNAPSHOTS, SnapshotIntent, current, readable
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import INSTANCES, STOPPED, Instance, expand
 from lxdnode.node.instances.records import SNAPSHOTS as SNAPSHOT_RECORDS
@@ -90,6 +90,10 @@ class Snapshots:
         id = str(uuid.uuid4())
         name, expiry = await self._name_and_expiry(instance, name, expires_at)
 
+        def reserve(tx: Tx) -> None:
+            current(self._node, instance, tx)
+            snapshot_db.reserve(tx, instance, id, name, stateful=stateful, expires_at=expiry)
+
         def confirm(tx: Tx) -> None:
             snapshot_db.mark_created(tx, instance, id)
             on_confirm(tx)
@@ -99,12 +103,7 @@ class Snapshots:
             self._node.store.dry_run(lambda tx: snapshot_db.reserve(tx, instance, id, name))
             await self._volumes.check_no_orphan(owner.pool, owner.qualified_name, name)
             request = f"snapshot {owner.qualified_name}/{name}"
-            await self._node.store.transact(
-                lambda tx: snapshot_db.reserve(tx, instance, id, name, stateful=stateful, expires_at=expiry),
-                requestor=requestor,
-                request=request,
-                waits=True,
-            )
+            await self._node.store.transact(reserve, requestor=requestor, request=request, waits=True)
             undo.add("delete the snapshot record", self._delete_record, instance, id)
             undo.add("delete the snapshot volume", self._volumes.delete, owner.pool, owner.qualified_name, name)
             async with self._with_checkpoint(instance, stateful):
@@ -148,6 +147,11 @@ class Snapshots:
 
     async def rename(self, instance: str, name: str, new: str, requestor: str) -> None:
         """Rename a snapshot and its volume."""
+
+        def rename(tx: Tx, id: str) -> None:
+            current(self._node, instance, tx)
+            snapshot_db.rename(tx, instance, id, new)
+
         await self._node.wait_until_ready()
         async with self._instances.queued(instance, Action.RENAME_SNAPSHOT), Rollback() as undo:
             self._instances.check_not_pinned(instance)
@@ -161,7 +165,7 @@ class Snapshots:
             )
             await self._volumes.rename(owner.pool, (owner.qualified_name, name), (owner.qualified_name, new))
             await self._node.store.transact(
-                lambda tx: snapshot_db.rename(tx, instance, id, new),
+                partial(rename, id=id),
                 requestor=requestor,
                 request=f"rename snapshot {owner.qualified_name}/{name}",
                 undo=undo,
@@ -172,11 +176,10 @@ class Snapshots:
         """Delete a snapshot. If `expired_by` is given, delete it only if it has expired by that Unix time."""
 
         def mark_deleting(tx: Tx, id: str) -> None:
-            # Checked in the transaction: another member may have postponed the expiry, or taken the instance.
-            if expired_by is not None:
-                is_own = expand(tx, instance).record.member == self._node.member
-                if not is_own or not 0 < snapshot_db.get(tx, instance, id).expires_at <= expired_by:
-                    raise Superseded(f'Snapshot "{name}" was not deleted: its expiry date or its member has changed')
+            current(self._node, instance, tx)
+            # Checked in the transaction: another member may have postponed the expiry.
+            if expired_by is not None and not 0 < snapshot_db.get(tx, instance, id).expires_at <= expired_by:
+                raise Superseded(f'Snapshot "{name}" was not deleted: its expiry date has changed')
             snapshot_db.mark_deleting(tx, instance, id)
 
         async with self._instances.queued(instance, Action.DELETE_SNAPSHOT if expired_by is None else Action.SCHEDULED):

@@ -1,6 +1,6 @@
 """What becomes of the other copies of an instance's data in a failover, with real transactions but without volumes."""
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock
@@ -11,6 +11,7 @@ import pytest
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.diagnostics import failover_checks
+from lxdnode.node.errors import Superseded
 from lxdnode.node.failover import copies, db, diverged
 from lxdnode.node.failover.records import (
     DIVERGENCES,
@@ -26,13 +27,15 @@ from lxdnode.node.failover.records import (
     VolumeRef,
 )
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.records import expand
+from lxdnode.node.instances import snapshot_db
+from lxdnode.node.instances.records import SNAPSHOTS, expand
 from lxdnode.node.locks import Locks
 from lxdnode.node.members.records import CLUSTERS, MEMBERS, Cluster, Member
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.records import Profile
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SETTINGS, Setting
+from lxdnode.node.snapshots.manager import Snapshots
 from lxdnode.node.storage.records import KIND, POOLS, Pool
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.fsm.state import State, apply
@@ -208,3 +211,48 @@ def test_replica_that_was_cached_before_a_failover_protects_nothing(cluster: Dat
     cluster.commit(lambda tx: db.assign_standby(tx, "one", 2, 3))
     [found] = db.group_replicas(cluster.view, [expand(cluster.view, "one")])
     assert found.member == 3 and not found.is_usable
+
+
+def add_replicated_snapshots(cluster: Database, *names: str) -> None:
+    """Give the instance snapshots whose IDs are their names, with copies in the replica on member 2."""
+
+    def add(tx: Tx) -> None:
+        for name in names:
+            snapshot_db.reserve(tx, "one", name, name)
+            snapshot_db.mark_created(tx, "one", name)
+
+    cluster.commit(add)
+    copied = (Copy(VolumeRef(name, "default", Kind.SNAPSHOT, f"one/{name}"), name) for name in names)
+    cluster.put(REPLICAS, "2", Replica((*copied, *NEW.copies), NEW.taken_at), "one")
+
+
+def test_failover_leaves_out_a_snapshot_that_is_being_deleted(cluster: Database) -> None:
+    add_replicated_snapshots(cluster, "kept", "expired")
+    cluster.commit(lambda tx: snapshot_db.mark_deleting(tx, "one", "expired"))
+
+    cluster.fail_over(2, finishes=False)
+
+    assert [id for id, _snapshot in cluster.view.all(SNAPSHOTS, "one")] == ["kept"]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        pytest.param(lambda snapshots: snapshots.create_locked("one", "new", False, "test"), id="create"),
+        pytest.param(lambda snapshots: snapshots.rename("one", "kept", "new", "test"), id="rename"),
+        pytest.param(lambda snapshots: snapshots.delete("one", "kept", "test"), id="delete"),
+    ],
+)
+async def test_member_that_has_missed_a_failover_changes_no_snapshot(
+    cluster: Database, change: Callable[[Snapshots], Awaitable[object]]
+) -> None:
+    add_replicated_snapshots(cluster, "kept")
+    stale = cluster.view
+    cluster.fail_over(2)
+    node = AsyncMock(member=1, local_state=AsyncMock(names=lambda _kind: []))
+    node.store = AsyncMock(view=lambda: stale, dry_run=lambda func: func(Tx(stale.state)))
+    node.store.transact.side_effect = lambda func, **_about: cluster.commit(func)
+    instances = AsyncMock(queued=lambda *_lock: nullcontext(), check_not_pinned=MagicMock(), runner=MagicMock())
+
+    with pytest.raises(Superseded, match="moved to another member"):
+        await change(Snapshots(node, AsyncMock(), instances, MagicMock(), MagicMock()))
