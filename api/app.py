@@ -276,8 +276,9 @@ async def _after_request(response: Response) -> Response:
             app.denials.add(request, scope["raw_path"].decode("ascii"), status)
         elif route is not None:
             _log_request(request, scope["raw_path"].decode("ascii"), status, seconds)
-    # Successful writes are not stale, because Raft has validated them.
-    if request is not None and request.stale is not None and (request.method == "GET" or response.status_code >= 400):
+    # Only a refused write rests on the stale read. Raft has validated one that succeeded, and a 5xx may have committed.
+    is_refused = 400 <= response.status_code < 500
+    if request is not None and request.stale is not None and (request.method == "GET" or is_refused):
         responses.mark_stale(response, request.stale)
     if not incoming.path.startswith("/internal"):
         _add_cors_headers(app.node.settings, scope["lxdnode.headers"], response)

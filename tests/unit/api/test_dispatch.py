@@ -14,6 +14,8 @@ from lxdnode.api import responses
 from lxdnode.api.request import ApiRequest
 from lxdnode.node.errors import AlreadyExists, NodeError, NotFound, TooLarge
 from lxdnode.node.settings import db as setting_db
+from lxdnode.raft.errors import OutcomeUnknown
+from lxdnode.raft.fsm.transaction import Outcome, Transaction
 from tests.harness.inprocess_api import ApiMember, route, routes_of, single_member
 
 
@@ -240,6 +242,28 @@ async def test_successful_write_is_not_marked_stale(tmp_path: Path) -> None:
         assert done.status == 200 and "x-lxd-node-stale" not in done.headers
         refused = await site.request("PUT", "/1.0/views/unknown")
         assert refused.status == 404 and refused.headers["x-lxd-node-stale"] == "7"
+
+
+async def test_write_with_unknown_outcome_is_not_marked_stale(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A client would conclude that it was refused."""
+    async with single_member(tmp_path) as site:
+        commit = site.node.log.commit
+
+        async def unconfirmed() -> int:
+            return 7
+
+        async def commit_and_time_out(transaction: Transaction) -> Outcome:
+            await commit(transaction)
+            raise OutcomeUnknown(transaction.id)
+
+        await site.request("POST", "/1.0/profiles", {"name": "p"})
+        monkeypatch.setattr(site.node.store, "barrier", unconfirmed)
+        monkeypatch.setattr(site.node.log, "commit", commit_and_time_out)
+        response = await site.request("PUT", "/1.0/profiles/p", {"description": "new"})
+
+        assert (await site.request("GET", "/1.0/profiles/p")).metadata["description"] == "new"
+        assert response.status == 503 and response.json["error"].startswith("outcome unknown")
+        assert "x-lxd-node-stale" not in response.headers and "stale" not in response.json
 
 
 async def test_transaction_id_must_be_issued_by_cluster(tmp_path: Path) -> None:
