@@ -13,7 +13,7 @@ from lxdnode.api.responses import created, empty, etag_of, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.profiles import Profile, ProfilePost, ProfilePut, ProfilesPost
 from lxdnode.node.auth.grants import Entitlement
-from lxdnode.node.errors import NotFound, error_context
+from lxdnode.node.errors import NotFound, Unavailable, error_context
 from lxdnode.node.instances.config import cloud_init
 from lxdnode.node.networks.records import is_on_overlay
 from lxdnode.node.profiles import db as profile_db
@@ -128,13 +128,24 @@ async def _change(request: ApiRequest, content: Content) -> Response:
     id, affected = await request.transact(change, pure=True)
     # The profile is saved, so the remaining batches must follow even if the client disconnects.
     with trio.CancelScope(shield=True):
-        for start in range(cloud_init.BATCH, len(affected), cloud_init.BATCH):
-            renew = partial(cloud_init.renew, ids=affected[start : start + cloud_init.BATCH])
-            await request.node.store.transact(
-                renew, requestor=request.caller.author, request=request.description, pure=True
-            )
+        await _renew_instance_ids(request, affected[cloud_init.BATCH :])
     await request.services.instances.profile_changes.apply_everywhere(id)
     return empty()
+
+
+async def _renew_instance_ids(request: ApiRequest, ids: list[str]) -> None:
+    """Give instances a new cloud-init instance ID, in batches, after their profile has been saved."""
+    store = request.node.store
+    for start in range(0, len(ids), cloud_init.BATCH):
+        renew = partial(cloud_init.renew, ids=ids[start : start + cloud_init.BATCH])
+        try:
+            await store.transact(renew, requestor=request.caller.author, request=request.description, pure=True)
+        except Unavailable as error:  # Its text would say that nothing was changed.
+            raise Unavailable(
+                "The profile was saved, but the cluster became unavailable, so cloud-init may not apply it to "
+                f"{len(ids) - start} of its instances. Restore quorum, then change the profile's cloud-init "
+                "configuration again"
+            ) from error
 
 
 def _attached(view: View, project: str, device: dict[str, str]) -> dict[str, str]:
