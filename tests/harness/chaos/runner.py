@@ -184,8 +184,11 @@ class Chaos:
         history += self._final_reads({operation.key for operation in history})
         self.report.operations.update(_outcome(operation) for operation in history)
         self.report.refused = sum(client.refused for client in self._clients)
+        refusals = {value: reason for client in self._clients for value, reason in client.refusals.items()}
         for key, operations in violations(history).items():
-            lines = "\n".join(f"  {one}" for one in operations)
+            refused = sorted(refusals.keys() & {one.result for one in operations})
+            causes = [f"{value} was read, but refused: {refusals[value]}" for value in refused]
+            lines = "\n".join(f"  {one}" for one in (*causes, *operations))
             raise InvariantViolation(f"seed {self.report.seed}: the history of {key} is not linearizable:\n{lines}")
 
     def _final_reads(self, keys: Collection[str]) -> list[Operation]:

@@ -31,6 +31,7 @@ class Client(threading.Thread):
     Attributes:
         history: Operations recorded so far.
         refused: Number of requests that definitely had no effect.
+        refusals: Why each of those that had a value to write is known to have had no effect, by that value.
         failure: The error that stopped the client, if any.
     """
 
@@ -38,6 +39,7 @@ class Client(threading.Thread):
         super().__init__(name=f"client {number}", daemon=True)
         self.history: list[Operation] = []
         self.refused = 0
+        self.refusals: dict[str, str] = {}
         self.failure: AssertionError | None = None
         self._members = members
         self._number = number
@@ -86,8 +88,10 @@ class Client(threading.Thread):
         invoked = time.monotonic()
         try:
             result = self._ask(member, key, kind, value, etag)
-        except Refused:
+        except Refused as reason:
             self.refused += 1
+            if value:
+                self.refusals[value] = f"{kind} through {member.name}: {reason}"
             return
         except OutcomeUnknown:
             self._connections.pop(member.name).close()
@@ -108,10 +112,10 @@ class Client(threading.Thread):
             return self._read(member, key, path)
         if status < 300:
             return "ok"
-        if "x-lxd-node-stale" in headers:
-            raise Refused
+        if "x-lxd-node-stale" in headers or (status == 503 and "othing was changed" in response["error"]):
+            raise Refused(response)
         if status == 503:
-            raise Refused if "othing was changed" in response["error"] else OutcomeUnknown
+            raise OutcomeUnknown
         if response["error"].endswith("The profile already exists"):  # LXD's 400
             return "exists"
         if status not in _RESULTS:
@@ -138,7 +142,7 @@ class Client(threading.Thread):
                 connection.connect()
             except OSError as error:
                 connection.close()
-                raise Refused from error
+                raise Refused(error) from error
             self._connections[member.name] = connection
         try:
             connection.request(method, path, None if body is None else json.dumps(body), headers or {})
