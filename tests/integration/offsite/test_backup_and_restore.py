@@ -855,10 +855,10 @@ def test_restore_spares_the_volumes_of_other_instances(cluster: Cluster) -> None
 @pytest.mark.slow
 def test_restore_asks_for_the_size_of_a_volume_that_was_missing(cluster: Cluster) -> None:
     server = cluster[1]
-    limited = {"features.profiles": "false", "limits.disk.pool.fast": "100MiB"}
+    limited = {"features.images": "false", "features.profiles": "false", "limits.disk.pool.fast": "100MiB"}
     server.post("/1.0/projects", {"name": "sized", "config": limited})
     volume = ("fast", "gone", "--project", "sized")
-    server.lxc("init", "--empty", "bereft", "--target", "m1", "--project", "sized")
+    server.lxc("init", "busybox", "bereft", "--target", "m1", "--project", "sized")
     server.lxc("storage", "volume", "create", *volume, "size=10MiB", "--target", "m1")
     server.lxc("storage", "volume", "attach", *volume, "bereft", "/data")
     server.lxc("project", "set", "sized", "trash.retention=1d")
@@ -871,11 +871,16 @@ def test_restore_asks_for_the_size_of_a_volume_that_was_missing(cluster: Cluster
 
     restore = ("restore", "bereft", "--project", "sized")
     assert 'Volume "fast/gone" was missing' in refused(server, *restore)
+    assert "Create an empty volume fast/gone" in backup(server, *restore, "--target-project", "default")
     server.lxc("storage", "volume", "create", *volume, "size=10MiB", "--target", "m1")
     assert "Attach the existing volume fast/gone" in backup(server, *restore)
 
-    server.lxc("delete", "bereft", "--project", "sized")
-    server.lxc("storage", "volume", "delete", *volume)
+    for project in ("sized", "default"):
+        server.lxc("start", "bereft", "--project", project)
+        shell(server, "bereft", f"echo {project} > /data/row", project)
+        assert (server.mounted / f"storage-pools/fast/custom/{project}_gone/row").read_text() == f"{project}\n"
+        server.lxc("delete", "--force", "bereft", "--project", project)
+        server.lxc("storage", "volume", "delete", "fast", "gone", "--project", project)
 
 
 @pytest.mark.release

@@ -450,11 +450,9 @@ class Workload:
         for one in self._model.live("volume"):
             for name in one.snapshots:
                 yield required(storage_operations.snapshot_restore(one, name))
-        restorable = [one for one in generator.backups.values() if not backup_operations.lacks_size(one)]
-        for backup in [one for one in restorable if not one.is_group]:
-            yield required(
-                backup_operations.copy_restore(generator, backup, backup.contents[0][0].project, next(names))
-            )
+        for backup in [one for one in generator.backups.values() if not one.is_group]:
+            project = "default" if backup_operations.lacks_size(backup) else backup.contents[0][0].project
+            yield required(backup_operations.copy_restore(generator, backup, project, next(names)))
 
     def _empty(self) -> bool:
         """Delete everything, and compare the hosts with what they were at the start. Return whether they are empty."""
