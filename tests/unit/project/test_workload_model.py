@@ -9,7 +9,7 @@ import pytest
 from tests.harness.chaos.random_workload.backup_operations import Restore, saved_contents
 from tests.harness.chaos.random_workload.generator import Backup
 from tests.harness.chaos.random_workload.instance_operations import change_state
-from tests.harness.chaos.random_workload.model import Disk, Item, Limits, Model, Snapshot, Tree, separated
+from tests.harness.chaos.random_workload.model import Disk, Item, Limits, Model, Snapshot, Tree, separated, undecided
 from tests.harness.chaos.random_workload.operation import Operation, applied, outcomes
 from tests.harness.daemons import ApiError
 
@@ -53,6 +53,21 @@ def test_pools_must_have_exactly_the_listed_trees(unmodelled: list[str], found: 
     trees = Counter(Tree("m1", "fast", "volume", (marker,)) for marker in found.split())
     faults = Model([replace(DATA, unmodelled=frozenset(unmodelled))]).tree_faults(trees)
     assert [len(lines) for lines in faults] == [lost, leaked]
+
+
+def test_order_of_snapshot_and_write_stays_open_while_scheduled_snapshots_hide_it() -> None:
+    orders = [Model([replace(DATA, snapshots={"s1": Snapshot(data)})]) for data in (OLD, NEW, NEW)]
+
+    def fitting(models: Sequence[Model], snapshots: str, found: str) -> list[Model]:
+        seen = replace(DATA, snapshots=dict.fromkeys(snapshots.split(), Snapshot()))
+        trees = Counter(Tree("m1", "fast", "volume", (marker,)) for marker in found.split())
+        completed = (model.completed([seen]) for model in models)
+        return undecided(model for model in completed if model and not any(model.tree_faults(trees)))
+
+    both = fitting(orders, "s1 auto-0", "m2 m2 m1")
+    assert len(both) == 2
+    assert fitting(both, "s1", "m2 m2") == [orders[1]]
+    assert fitting(both, "s1", "m2") == []
 
 
 @pytest.mark.parametrize(

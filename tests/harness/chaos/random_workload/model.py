@@ -296,13 +296,18 @@ class Model:
                         break
         return None if waiting else replace(self, items=items, is_scattered=False)
 
-    def tree_faults(self, found: Counter[Tree]) -> tuple[list[str], list[str]]:
-        """Describe the trees of files that the pools lack, and those that they have without a reason."""
-        wanted = Counter(
+    @property
+    def trees(self) -> Counter[Tree]:
+        """The trees of files that the pools must have."""
+        return Counter(
             Tree(item.member, item.pool, item.kind, tuple(sorted(data or ())))
             for item in self.items
             for data in (item.data, *(snapshot.data for snapshot in item.snapshots.values()))
         )
+
+    def tree_faults(self, found: Counter[Tree]) -> tuple[list[str], list[str]]:
+        """Describe the trees of files that the pools lack, and those that they have without a reason."""
+        wanted = self.trees
         unmodelled = Counter((item.member, item.pool, str(item.kind)) for item in self.items for _ in item.unmodelled)
         spare = Counter(tree[:3] for tree in (found - wanted).elements())
         lost = [*map(str, wanted - found), *(f"a snapshot in {place}" for place in unmodelled - spare)]
@@ -315,6 +320,19 @@ Effect = Callable[[Model], object]
 
 def nothing(_model: Model) -> None:
     """The effect of an operation that changes nothing that is compared."""
+
+
+def undecided(models: Iterable[Model]) -> list[Model]:
+    """Return the first of the models that fit one observation, and each further one that expects other files.
+
+    The trees of volumes' snapshots and of the trash have no names, so a scheduled snapshot can stand in for one until
+    it expires. Only then does the order of a snapshot and a simultaneous write show.
+    """
+    kept: list[Model] = []
+    for model in models:
+        if all(model.trees != other.trees for other in kept):
+            kept.append(replace(model, captured={}))
+    return kept
 
 
 def difference(models: Sequence[Model], seen: Sequence[Item]) -> list[str]:

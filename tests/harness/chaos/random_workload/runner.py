@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
@@ -30,6 +30,7 @@ from tests.harness.chaos.random_workload.model import (
     Limits,
     Model,
     difference,
+    undecided,
 )
 from tests.harness.chaos.random_workload.observer import (
     ROOT_MARKERS,
@@ -131,6 +132,7 @@ class Workload:
         self._steps = 0
         self._story: list[str] = []
         self._seen = Observation()
+        self._alternatives: list[Model] = []  # To `_model`, which no observation has ruled out yet.
         self._containers: set[str] = set()
         self._scheduled_backups: set[str] = set()
         self._baseline = residue(site)
@@ -222,7 +224,7 @@ class Workload:
             self._record_backups(group, models)
             if len(group) == 1 and not group[0].error and (problem := group[0].check(self._model, models[0])):
                 self._fault("wrong result", problem)
-            self._adopt(models[0])
+            self._adopt(undecided(models))
         self._check_logs()
         self._report.milliseconds["kills" if kills else group[0].kind] += round(1000 * (time.monotonic() - started))
         return bool(models)
@@ -331,7 +333,7 @@ class Workload:
 
     def _settle(self, group: Sequence[Operation], kills: bool) -> list[Model]:
         """Wait until the cluster equals a possible model, and return those that it equals."""
-        possible = list(outcomes(self._model, group, is_unsure=kills))
+        possible = self._outcomes(group, is_unsure=kills)
         api = self._site.members[self._rng.choice(MEMBERS)]
         obstacle = ""
 
@@ -355,7 +357,11 @@ class Workload:
         if obstacle:
             self._fault("stuck", obstacle, *difference(possible or [self._model], self._seen.items))
             return []
-        return self._explain(possible, list(outcomes(self._model, group, is_unsure=True)))
+        return self._explain(possible, self._outcomes(group, is_unsure=True))
+
+    def _outcomes(self, group: Sequence[Operation], *, is_unsure: bool) -> list[Model]:
+        models = (self._model, *self._alternatives)
+        return [after for before in models for after in outcomes(before, group, is_unsure=is_unsure)]
 
     def _matching(
         self, models: Iterable[Model], *, checks_power: bool = True, checks_trees: bool = True
@@ -400,7 +406,8 @@ class Workload:
         self._scheduled_backups |= {id for id, one in listed.items() if id not in backups and one["project"]}
         self._report.counts["scheduled or unacknowledged backups"] = len(self._scheduled_backups)
 
-    def _adopt(self, model: Model) -> None:
+    def _adopt(self, models: Sequence[Model]) -> None:
+        model, *self._alternatives = models
         for item in model.items:
             old = self._model.by_id(item.id)
             new = item.unmodelled - old.unmodelled if old else ()
@@ -409,7 +416,7 @@ class Workload:
                 self._fault("half restored", str(item))
         for one in model.live("instance"):
             self._containers.add(one.name if one.project == "default" else f"{one.project}_{one.name}")
-        self._generator.model = replace(model, captured={})
+        self._generator.model = model
 
     def _new_log(self, member: str) -> bytes:
         with open(self._directory / f"{member}.log", "rb") as log:
@@ -463,7 +470,7 @@ class Workload:
             self._fault("undeletable", *errors)
             return False
         self._generator.backups.clear()
-        self._generator.model = Model()
+        self._adopt([Model()])
         self._site.set_up_project(LIMITED, self._model.limits)
 
         def left() -> set[str]:
