@@ -11,7 +11,7 @@ import trio
 
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.drivers.storage import fsutil
-from lxdnode.node.errors import Invalid, NodeError, Unavailable, error_message
+from lxdnode.node.errors import Invalid, NodeError, Unavailable, error_message, instance_busy
 from lxdnode.node.evacuation import db as evacuation_db
 from lxdnode.node.failover import copies, db
 from lxdnode.node.failover.records import HANDOVERS, Handover, handed_over_with, has_diverged, pending_handover
@@ -25,6 +25,7 @@ from lxdnode.node.instances.records import INSTANCES, Expanded, check_created, e
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
+from lxdnode.node.moves.combined import has_combined_move
 from lxdnode.node.networks.external.moves import wait_for_members
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
@@ -212,6 +213,8 @@ class Releases:
         group = self._pending(id, handover)
         await self._node.watermark.advance()
         if not handover.accepts_loss:
+            if any(has_combined_move(self._node.local_state, instance.id) for instance in group):
+                raise instance_busy("move")  # The new member could not undo its earlier steps.
             return db.Release(handover.token, await self._release_cleanly(id, handover))
         results: list[float] = []
         done = trio.Event()

@@ -6,16 +6,18 @@ from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
+import trio
 
 from lxdnode.drivers.config import without_empty
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError, Unavailable, error_message
+from lxdnode.node.failover.records import pending_handover
 from lxdnode.node.instances import db, snapshot_db
 from lxdnode.node.instances.config import cloud_init
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.records import INSTANCES, STATUS, Devices, Expanded, expand
-from lxdnode.node.local_state import StateKind
+from lxdnode.node.local_state import LocalState, StateKind
 from lxdnode.node.members.db import is_clustered, name_of
 from lxdnode.node.moves.source import MoveSource
 from lxdnode.node.operations.cancellation import shielded
@@ -26,6 +28,8 @@ from lxdnode.node.store.tables import Tx
 T = TypeVar("T")
 _FIRST_BOOT_KEYS = (cloud_init.INSTANCE_ID, "volatile.apply_template")
 """A rename sets these keys, which make the guest configure itself again."""
+_REFUSAL_TIMEOUT = 10.0
+"""Seconds for which an undo waits until a handover has been refused. Its target may be offline."""
 Step = Callable[[], Awaitable[None]]
 
 
@@ -39,6 +43,11 @@ class _Intent(msgspec.Struct, frozen=True):
 
 
 _INTENTS = StateKind("combined-moves", _Intent)
+
+
+def has_combined_move(local_state: LocalState, id: str) -> bool:
+    """Return whether an instance is in a combined move that has neither ended nor been undone."""
+    return any(intent.old.id == id for _key, intent in local_state.all(_INTENTS))
 
 
 class CombinedMoves:
@@ -62,6 +71,7 @@ class CombinedMoves:
                 await step()
             return
         await self._node.wait_until_ready()
+        self._lifecycle.check_not_failing_over(planned.id)  # The intent would make that handover fail.
         has_snapshots = bool(self._lifecycle.root_volumes.snapshot_names(planned.id))
         intent = _Intent(self._current(planned.id), planned, has_snapshots, requestor)
         has_changed = False
@@ -87,6 +97,8 @@ class CombinedMoves:
     async def _undo(self, progress: Progress[_Intent]) -> None:
         intent = progress.intent
         await self._node.store.confirm()
+        with trio.move_on_after(_REFUSAL_TIMEOUT):  # A pending handover rules out every change.
+            await self._node.log.wait_until(lambda: not pending_handover(self._node.store.view(), intent.old.id))
         record = self._node.store.view().get(INSTANCES, intent.old.id)
         if record is None or record.phase == "deleting":
             return

@@ -24,6 +24,7 @@ from lxdnode.drivers.storage.dir.driver import Dir
 from lxdnode.node import garbage_collector
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.exports.manager import Backups
+from lxdnode.node.failover.handover import Releases
 from lxdnode.node.failover.planned_moves import PlannedMoves
 from lxdnode.node.images import auto_update
 from lxdnode.node.images.images import Images
@@ -35,6 +36,7 @@ from lxdnode.node.instances.running import preflight, status_writer
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.running.status_writer import StatusReport, StatusWriter
 from lxdnode.node.instances.volumes.root_volume import RootVolumes
+from lxdnode.node.moves.source import MoveSource
 from lxdnode.node.moves.target import MoveTarget
 from lxdnode.node.networks.repairs import NetworkRepairer
 from lxdnode.node.offsite_backups.restore import Restores
@@ -114,9 +116,12 @@ def hold_volume_restores() -> None:
 def hold_moves() -> None:
     """Provide flags for `paused_steps.at` on the target of a move: in a pass, and before and after its commit.
 
-    On the source, `undo` holds a combined move whose step has failed.
+    On the source, `send` holds a combined move before its last step, `undo` one whose step has failed, and `release` a
+    failover before it stops anything.
     """
+    MoveSource.send = held_once(MoveSource.send, "send")
     Sagas._conclude = held_once(Sagas._conclude, "undo")
+    Releases.release = held_once(Releases.release, "release")
     MoveTarget._fetch_custom_volumes = held_once(MoveTarget._fetch_custom_volumes, "copy")
     MoveTarget._commit_move = held_once(MoveTarget._commit_move, "commit")
     PlannedMoves.arrived = held_once(PlannedMoves.arrived, "arrived")

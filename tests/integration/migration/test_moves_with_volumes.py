@@ -124,6 +124,39 @@ def test_undone_move_keeps_an_edit_between_its_steps(cluster: Cluster, api: Daem
 
 
 @pytest.mark.release
+def test_failover_between_the_steps_of_a_move_is_refused(cluster: Cluster, api: Daemon) -> None:
+    guest = BootLog(api, "raced", "bb", ["default"], PROTECTED | {"cluster.failover.standby": "m2"})
+    failover.wait_protected(api, guest.name)
+    with at(cluster[1], "send") as flag:
+        move = start_operation(api, f"{guest.url}?target=m2", MOVE | {"config": {"user.moved": "true"}})
+        within(60, "the last step is reached", flag.read_text)
+        with pytest.raises(ApiError, match='busy running a "move"'):
+            api.post(f"{guest.url}/failover", {})
+    assert result_of(api, move)["err"] == ""
+    assert (guest.check(), api.get(guest.url)["config"]["user.moved"]) == ("m2", "true")
+
+
+@pytest.mark.release
+def test_move_is_undone_if_a_pending_failover_fails_its_last_step(cluster: Cluster, api: Daemon) -> None:
+    guest = BootLog(api, "undone", "bb", ["default"], PROTECTED | {"cluster.failover.standby": "m2"})
+    failover.wait_protected(api, guest.name)
+    with at(cluster[1], "release"), at(cluster[1], "undo") as undo:
+        with at(cluster[1], "send") as flag:
+            move = start_operation(api, f"{guest.url}?target=m3", MOVE | {"config": {"user.moved": "true"}})
+            within(60, "the last step is reached", flag.read_text)
+            refused = start_operation(api, f"{guest.url}/failover", {})
+            within(
+                60, "the failover is pending", lambda: failover.status(cluster[1], "undone")["status"] != "Protected"
+            )
+        within(60, "the last step fails", undo.read_text)
+    assert "The move was undone" in result_of(api, move)["err"]
+    assert 'busy running a "move"' in result_of(api, refused)["err"]
+    assert guest.check() == "m1" and "user.moved" not in api.get(guest.url)["config"]
+    api.post(f"{guest.url}/failover", {})
+    assert guest.check() == "m2"
+
+
+@pytest.mark.release
 def test_combined_move_is_undone_after_its_daemon_was_killed(cluster: Cluster, api: Daemon) -> None:
     url = "/1.0/instances/halfway"
     api.post("/1.0/instances?target=m1", {"name": "halfway", "source": {"type": "none"}})
