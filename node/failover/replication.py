@@ -22,7 +22,15 @@ from lxdnode.drivers.storage.replicas import Captured, Replicas
 from lxdnode.node.errors import Invalid, NodeError, Unavailable
 from lxdnode.node.failover import db, freshness, status
 from lxdnode.node.failover.change_detection import ChangeDetector
-from lxdnode.node.failover.records import REPLICAS, Copy, Replica, VolumeRef, has_diverged, replicas_of
+from lxdnode.node.failover.records import (
+    REPLICAS,
+    Copy,
+    Replica,
+    VolumeRef,
+    has_diverged,
+    pending_handover,
+    replicas_of,
+)
 from lxdnode.node.http.connection import ConnectionBroken
 from lxdnode.node.instances import failover_policy, intents
 from lxdnode.node.instances.config.instance_keys import FAILOVER_STANDBY, PLACEMENT_GROUP
@@ -479,6 +487,8 @@ class Replication:
     def _choose_standby(self, view: View, group: list[Expanded], current: int | None) -> int:
         """Return the configured standby if it is usable, or else the current one, or else the best other member."""
         instance = next(iter(db.with_replica(view, group)), group[0])
+        if (handover := pending_handover(view, instance.id)) and not handover.copy:
+            return handover.target  # It needs the last replication, even if it was being replaced as the standby.
         node, workload = self._node, failover_policy.workload(instance)
         obstacles = db.standby_obstacles(view, instance, node.members)
         tried = {member for one in group for member in db.unstarted_on(view, one)}

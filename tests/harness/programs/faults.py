@@ -26,6 +26,7 @@ from lxdnode.node.errors import Unavailable
 from lxdnode.node.exports.manager import Backups
 from lxdnode.node.failover.handover import Releases
 from lxdnode.node.failover.planned_moves import PlannedMoves
+from lxdnode.node.failover.standby import Standby
 from lxdnode.node.images import auto_update
 from lxdnode.node.images.images import Images
 from lxdnode.node.instances import snapshot_db
@@ -117,11 +118,12 @@ def hold_moves() -> None:
     """Provide flags for `paused_steps.at` on the target of a move: in a pass, and before and after its commit.
 
     On the source, `send` holds a combined move before its last step, `undo` one whose step has failed, and `release` a
-    failover before it stops anything.
+    failover before it stops anything. On a standby, `replica` holds a transfer.
     """
     MoveSource.send = held_once(MoveSource.send, "send")
     Sagas._conclude = held_once(Sagas._conclude, "undo")
     Releases.release = held_once(Releases.release, "release")
+    Standby._fetch = held_once(Standby._fetch, "replica")
     MoveTarget._fetch_custom_volumes = held_once(MoveTarget._fetch_custom_volumes, "copy")
     MoveTarget._commit_move = held_once(MoveTarget._commit_move, "commit")
     PlannedMoves.arrived = held_once(PlannedMoves.arrived, "arrived")

@@ -157,6 +157,20 @@ def test_move_is_undone_if_a_pending_failover_fails_its_last_step(cluster: Clust
 
 
 @pytest.mark.release
+def test_failover_goes_to_a_standby_that_is_being_replaced(cluster: Cluster, api: Daemon) -> None:
+    guest = BootLog(api, "onward", "bb", ["default"], PROTECTED | {"cluster.failover.standby": "m3"})
+    failover.wait_protected(api, guest.name)
+    with at(cluster[1], "release") as release, at(cluster[2], "replica") as replica:
+        api.patch(guest.url, {"config": {"cluster.failover.standby": "m2"}})
+        within(60, "the new standby is asked for a replica", replica.read_text)
+        handover = start_operation(api, f"{guest.url}/failover", {})
+        within(60, "the old standby asks for the instance", release.read_text)
+    assert result_of(api, handover)["err"] == ""
+    assert (guest.check(), guest.boots) == ("m3", 2)
+    within(60, "the new standby has a replica", lambda: failover.wait_protected(api, guest.name)["standby"] == "m2")
+
+
+@pytest.mark.release
 def test_combined_move_is_undone_after_its_daemon_was_killed(cluster: Cluster, api: Daemon) -> None:
     url = "/1.0/instances/halfway"
     api.post("/1.0/instances?target=m1", {"name": "halfway", "source": {"type": "none"}})
