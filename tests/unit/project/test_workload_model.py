@@ -11,6 +11,7 @@ from tests.harness.chaos.random_workload.generator import Backup
 from tests.harness.chaos.random_workload.instance_operations import change_state
 from tests.harness.chaos.random_workload.model import Disk, Item, Limits, Model, Snapshot, Tree, separated, undecided
 from tests.harness.chaos.random_workload.operation import Operation, applied, outcomes
+from tests.harness.chaos.random_workload.storage_operations import trash_restore
 from tests.harness.daemons import ApiError
 
 OLD = frozenset({"m1"})
@@ -155,3 +156,13 @@ def test_instances_that_share_a_volume_fail_over_together() -> None:
     model = Model([WEB, DATA, OTHER, replace(WEB, name="apart", id=5, disks={})]).copy()
     model.move_service(model.find(WEB), "m3")
     assert [item.member for item in model.items] == ["m3", "m3", "m3", "m1"]
+
+
+@pytest.mark.parametrize("is_deleted", [True, False])
+def test_instance_brings_back_a_volume_that_was_deleted_just_before(is_deleted: bool) -> None:
+    entry = replace(WEB, is_trashed=True, entry="e1")
+    before = Model([entry, DATA])
+    restore = trash_restore(before, entry, "web")
+    restore.result = {"volumes": ["data"]}
+    delete = Operation("delete", print, [lambda model: setattr(model.find(DATA), "is_trashed", True)])
+    assert allows(before, [restore, delete] if is_deleted else [restore], [WEB, DATA]) == is_deleted

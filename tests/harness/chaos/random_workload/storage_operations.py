@@ -200,17 +200,17 @@ def _entry(model: Model, entry: Item) -> Item:
 def trash_restore(model: Model, one: Item, name: str) -> Operation:
     """Return the operation that restores a trash entry under a name. An instance brings back its volumes too."""
 
-    def bring_back(model: Model, entry: Item, name: str) -> None:
-        item = _entry(model, entry)
+    def bring_back(model: Model, item: Item, name: str) -> None:
+        need(item.is_trashed)
         model.remove(item)
         model.add(replace(item, name=name, is_trashed=False, entry=""))
 
     def effect(model: Model, volumes: Sequence[Item], is_whole: bool) -> None:
         need(operation.error or sorted(volume.name for volume in volumes) == sorted(operation.result["volumes"]))
         for volume in volumes:
-            bring_back(model, volume, volume.name)
+            bring_back(model, need(model.by_id(volume.id)), volume.name)
         if is_whole:
-            bring_back(model, one, name)
+            bring_back(model, _entry(model, one), name)
 
     def run(member: Daemon) -> Any:
         path = f"/1.0/trash/{one.entry}?project={one.project}"
@@ -222,7 +222,8 @@ def trash_restore(model: Model, one: Item, name: str) -> Operation:
         return request("POST", path, {"name": name, "without_devices": [*one.disks]})(member)
 
     beside = ("volume", one.project, one.member)
-    near = [item for item in model.trash() if (item.kind, item.project, item.member) == beside]
+    # A simultaneous request may put a further volume into the trash first.
+    near = [item for item in model.items if (item.kind, item.project, item.member) == beside]
     choices = [chosen for size in range(len(one.disks) + 1) for chosen in itertools.combinations(near, size)]
     operation = Operation(
         f"undelete {one.label} as {name}",
