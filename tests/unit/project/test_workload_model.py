@@ -116,6 +116,14 @@ def test_restore_creates_an_empty_volume_for_a_disk_that_had_none(data: frozense
     assert allows(Model(), [operation], [WEB, replace(DATA, data=data)]) == is_right
 
 
+@pytest.mark.parametrize(("moves", "name"), [(0, "copy-renamed"), (1, "copy-data")])
+def test_left_out_volume_has_its_present_name_unless_it_was_moved(moves: int, name: str) -> None:
+    now = replace(DATA, name="renamed", moves=moves)
+    operation = Restore("default", "copy", "m1", {}, 9).operation(Backup("id", [[WEB, replace(DATA, data=None)]], {}))
+    seen = [now, replace(WEB, name="copy"), replace(DATA, name=name, data=frozenset())]
+    assert allows(Model([now]), [operation], seen)
+
+
 @pytest.mark.parametrize("names_volumes", [False, True])
 @pytest.mark.parametrize("rest", [[DATA, OTHER], [replace(DATA, id=4)]], ids=["serves another", "only has the name"])
 def test_restore_overwrites_a_foreign_volume_only_if_it_is_named(rest: list[Item], names_volumes: bool) -> None:

@@ -153,7 +153,8 @@ class Restore:
         if saved.data is not None:
             return self.volume_names[saved.pool, saved.name]
         now = model.by_id(saved.id)
-        name = now.name if now and not now.is_trashed and (now.project, now.pool) == (self.project, saved.pool) else ""
+        is_known = now and (now.project, now.pool, now.moves) == (self.project, saved.pool, saved.moves)
+        name = now.name if now and is_known and not now.is_trashed else ""
         return ("" if self.replaces else f"{self.name}-") + (name or saved.name)
 
     def _new(self, saved: Item, name: str, member: str, index: int) -> Item:

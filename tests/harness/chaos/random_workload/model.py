@@ -80,6 +80,7 @@ class Item:
         entry: Its ID in the trash, once that has been seen.
         flavor: "app" for an application container, "block" for a block volume.
         id: Stays through renames, moves and the trash. The API does not show the daemon's own.
+        moves: How often a volume was moved without an instance. For backups, it is a new volume after each.
         unmodelled: The names of its snapshots with an `_UNMODELLED` prefix that the model has not asked for.
         disks: Like `config` and `unmodelled`, these are not compared but adopted from the cluster after each step.
     """
@@ -96,6 +97,7 @@ class Item:
     entry: str = ""
     flavor: str = ""
     id: int = 0
+    moves: int = 0
     unmodelled: frozenset[str] = frozenset()
     disks: dict[str, Disk] = field(default_factory=dict)
     config: Mapping[str, str] = field(default_factory=dict)

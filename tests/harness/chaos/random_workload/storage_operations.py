@@ -60,6 +60,7 @@ def move_volume(g: Generator) -> Operation:
                 if model.resolve(user, disk) is now:
                     user.disks[device] = disk._replace(pool=new.pool, volume=new.name)
         setattr(now, way, getattr(new, way))
+        now.moves += way != "name"
 
     body: dict[str, object] = {"name": new.name}
     if way in ("pool", "project"):
