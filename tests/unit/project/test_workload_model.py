@@ -9,7 +9,17 @@ import pytest
 from tests.harness.chaos.random_workload.backup_operations import Restore, saved_contents
 from tests.harness.chaos.random_workload.generator import Backup
 from tests.harness.chaos.random_workload.instance_operations import change_state
-from tests.harness.chaos.random_workload.model import Disk, Item, Limits, Model, Snapshot, Tree, separated, undecided
+from tests.harness.chaos.random_workload.model import (
+    Disk,
+    Effect,
+    Item,
+    Limits,
+    Model,
+    Snapshot,
+    Tree,
+    separated,
+    undecided,
+)
 from tests.harness.chaos.random_workload.operation import Operation, applied, outcomes
 from tests.harness.chaos.random_workload.storage_operations import trash_restore
 from tests.harness.daemons import ApiError
@@ -174,3 +184,15 @@ def test_instance_brings_back_a_volume_that_was_deleted_just_before(is_deleted: 
     restore.result = {"volumes": ["data"]}
     delete = Operation("delete", print, [lambda model: setattr(model.find(DATA), "is_trashed", True)])
     assert allows(before, [restore, delete] if is_deleted else [restore], [WEB, DATA]) == is_deleted
+
+
+@pytest.mark.parametrize("has_steps", [True, False])
+def test_copy_may_see_an_instance_between_the_steps_of_its_move(has_steps: bool) -> None:
+    def change(**values: str) -> Effect:
+        return lambda model: vars(model.find(WEB)).update(values)
+
+    halfway = (change(pool="slow"), change(pool="fast")) if has_steps else None
+    move = Operation("move", print, [change(pool="slow", project="p2")], halfway=halfway)
+    copy = Operation("copy", print, [lambda model: model.add(replace(model.find(WEB), name="copy"))])
+    seen = [replace(WEB, pool="slow", project="p2"), replace(WEB, pool="slow", name="copy")]
+    assert allows(Model([WEB]), [move, copy], seen) == has_steps

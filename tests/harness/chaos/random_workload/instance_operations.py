@@ -260,11 +260,17 @@ def move_combined(g: Generator) -> Operation:
         now.pool = pool or now.pool
         model.move(now, project or now.project, member or now.member)
 
+    def set_pool(model: Model, name: str) -> None:
+        if (now := model.by_id(one.id)) and not now.is_trashed:
+            now.pool = name
+
+    halfway = (partial(set_pool, name=pool), partial(set_pool, name=one.pool))
     body = {"migration": True, "live": False, "name": one.name, "pool": pool, "project": project}
     return Operation(
         f"move {one.label} to pool={pool} project={project} member={member}",
         request("POST", url(one, target=member), body),
         [effect],
+        halfway=halfway if pool and (project or member) else None,
         members=[one.member, member or one.member],
         borrows=1,
     )

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from tests.harness.chaos.random_workload.model import Effect, Impossible, Model, nothing
+from tests.harness.chaos.random_workload.model import Effect, Impossible, Model, need, nothing
 from tests.harness.daemons import ApiError, Daemon
 
 
@@ -18,6 +18,7 @@ class Operation:
         done: One of these is the effect of a success.
         failed: What a reported failure may have changed.
         torn: What else a killed daemon may leave, beside nothing and `done`.
+        halfway: Leads to a state that a simultaneous operation may see, and back from it.
         members: Those that do the work, and so are worth killing.
         is_alone: No other operation may run beside it, because the model could not tell the result.
         can_be_killed: False if no daemon may be killed during it.
@@ -35,6 +36,7 @@ class Operation:
     done: Sequence[Effect] = (nothing,)
     failed: Sequence[Effect] = ()
     torn: Sequence[Effect] = ()
+    halfway: tuple[Effect, Effect] | None = None
     members: Sequence[str] = ()
     is_alone: bool = False
     can_be_killed: bool = True
@@ -85,3 +87,14 @@ def outcomes(model: Model, group: Sequence[Operation], *, is_unsure: bool) -> It
         for operation in order:
             models = [after for before in models for after in operation.results(before, is_unsure=is_unsure)]
         yield from models
+        if len(order) > 1 and order[1].halfway:
+            yield from _interleaved(model, order[0], order[1], is_unsure=is_unsure)
+
+
+def _interleaved(model: Model, inner: Operation, outer: Operation, *, is_unsure: bool) -> Iterator[Model]:
+    """Yield the models that the answers allow if `inner` has happened between two steps of `outer`."""
+    there, back = need(outer.halfway)
+    halfway = applied(model, there)
+    for between in inner.results(halfway, is_unsure=is_unsure) if halfway else ():
+        if before := applied(between, back):
+            yield from outer.results(before, is_unsure=is_unsure)
