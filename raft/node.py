@@ -329,6 +329,11 @@ class RaftNode:
         """Set this member's small, opaque status report, which is spread by heartbeats and not by the Raft log."""
         self._driver.liveness.report = payload
 
+    def is_report_spread(self) -> bool:
+        """Return whether the leader's heartbeats have carried this member's latest status report."""
+        liveness = self._driver.liveness
+        return liveness.reports.get(liveness.own) == liveness.report
+
     def reports(self) -> dict[int, bytes]:
         """Return the latest known status report of each member."""
         liveness = self._driver.liveness

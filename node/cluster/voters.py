@@ -74,9 +74,11 @@ def _is_dispensable_witness(node: Node, raft: RaftNode) -> bool:
 
 
 async def hand_over(node: Node) -> None:
-    """Before the host shuts down, wait briefly until a spare has taken over this member's vote, if there is one."""
+    """Announce the host's shutdown, and wait briefly until a spare has this member's vote, if there is one."""
 
     def is_done() -> bool:
+        if not node.log.is_report_spread():  # The next host to shut down would still count on this one for a quorum.
+            return False
         voters = node.log.status().members.voters
         spares = node.members.reachable() - node.members.stopping() - set(voters)
         # An even number of voters means that the spare has been promoted, and a demotion follows.

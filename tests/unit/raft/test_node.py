@@ -264,6 +264,20 @@ async def test_reports_and_heartbeat_ages_reach_all_members(cluster: Cluster) ->
     await within(10, lambda: max(log.liveness().values()) > 1)
 
 
+@pytest.mark.slow
+async def test_spread_report_outlives_its_member(cluster: Cluster) -> None:
+    await cluster.bootstrap(3)
+    leaving = cluster.follower
+    number = leaving.identity.member
+    leaving.report(b"stopping")
+    assert not leaving.is_report_spread()
+    with trio.fail_after(10):
+        await leaving.wait_until(leaving.is_report_spread)
+    cluster.stop(number)
+    for log in cluster.logs.values():
+        await within(10, lambda log=log: log.reports().get(number) == b"stopping")
+
+
 async def test_learners_connect_only_to_voters(cluster: Cluster) -> None:
     await cluster.bootstrap(1, spares=3)
     for spare in (cluster.logs[number] for number in (2, 3, 4)):
