@@ -364,6 +364,7 @@ def lose_two_hosts(cluster: Cluster, service: Service) -> tuple[set[int], set[in
     configure(api, threshold=failover.PATIENT)
     api.lxc("cluster", "unset", "m3", "scheduler.instance")
     failover.wait_set_aside(api)
+    within(failover.FAILOVER_TIMEOUT, "m2 counts as offline", lambda: service.status()["copies"])
     assert first and second
     return first, second
 
