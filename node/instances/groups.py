@@ -12,6 +12,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError
+from lxdnode.node.failover.records import FAILING_OVER
 from lxdnode.node.instances.records import INSTANCES, Expanded, expand, int_config
 from lxdnode.node.storage import disks
 from lxdnode.node.store.tables import Tx, View
@@ -63,26 +64,31 @@ def once(view: View, group: Sequence[Expanded], key: Hashable, compute: Callable
 def carries(view: View, instance: Expanded, volume: str) -> bool:
     """Return whether the volume with an ID is sent with an instance that attaches it, as opposed to another one.
 
-    That is its oldest user, so that a new instance does not cause a complete transfer.
+    That is its oldest user, so that a new instance does not cause a complete transfer. During a failover, it stays the
+    one whose replica has the volume, even if an older instance on the new member names the volume too.
     """
-    return all(_age(instance) <= _age(oldest) for oldest in _sharing(view, instance, volume)[:1])
+    return all(_precedence(instance) <= _precedence(first) for first in _sharing(view, instance, volume)[:1])
 
 
 def _sharing(view: View, instance: Expanded, volume: str) -> Sequence[Expanded]:
-    """Return the users of a volume that are in an instance's project and on its member, oldest first."""
+    """Return the users of a volume that are in an instance's project and on its member, by `_precedence`."""
     # Read through a transaction, this would conflict with every change of any instance.
     source = view.peek if isinstance(view, Tx) else view
     place = (instance.project, instance.record.member)
 
     def find() -> list[Expanded]:
         users = (user for user in disks.users(source, volume) if (user.project, user.record.member) == place)
-        return sorted(filter(_is_settled, users), key=_age)
+        return sorted(filter(_is_settled, users), key=_precedence)
 
     return source.cached((_sharing, volume, place), find)
 
 
 def _is_settled(instance: Expanded) -> bool:
     return instance.record.phase not in ("pending", "deleting")
+
+
+def _precedence(instance: Expanded) -> tuple[bool, tuple[float, str]]:
+    return instance.record.operation != FAILING_OVER, _age(instance)
 
 
 def _age(instance: Expanded) -> tuple[float, str]:

@@ -171,6 +171,23 @@ def test_failover_goes_to_a_standby_that_is_being_replaced(cluster: Cluster, api
 
 
 @pytest.mark.release
+@pytest.mark.parametrize(("path", "body"), [("/failover", {}), ("?target=m2", MOVE)], ids=["failover", "move"])
+def test_volume_arrives_where_an_older_instance_names_it(api: Daemon, path: str, body: object) -> None:
+    disk = {"type": "disk", "pool": "default", "source": "named", "path": "/data"}
+    api.post("/1.0/storage-pools/default/volumes/custom?target=m2", {"name": "named"})
+    api.post("/1.0/instances?target=m2", {"name": "older", "source": {"type": "none"}, "devices": {"data": disk}})
+    api.lxc("config", "set", "trash.retention=1d")
+    api.delete("/1.0/instances/older")
+    api.lxc("config", "unset", "trash.retention")
+    api.delete("/1.0/storage-pools/default/volumes/custom/named?target=m2")
+    api.command("trash", "restore", "older")
+    guest = BootLog(api, "named", "bb", ["default"], PROTECTED | {"cluster.failover.standby": "m2"})
+    failover.wait_protected(api, guest.name)
+    api.post(guest.url + path, body)
+    assert (guest.check(), guest.boots) == ("m2", 2)
+
+
+@pytest.mark.release
 def test_combined_move_is_undone_after_its_daemon_was_killed(cluster: Cluster, api: Daemon) -> None:
     url = "/1.0/instances/halfway"
     api.post("/1.0/instances?target=m1", {"name": "halfway", "source": {"type": "none"}})

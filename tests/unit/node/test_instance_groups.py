@@ -173,6 +173,15 @@ def test_no_instance_fails_over_without_the_others(replicated: str, assigned: st
         cluster.take_over(2)
 
 
+def test_failover_brings_a_volume_that_an_older_instance_on_the_new_member_names() -> None:
+    cluster = Database({"older": "x", "a": "x", "b": "x"}, "ab")
+    cluster.change("older", member=2)
+    cluster.replicate("ab", 2)
+    cluster.expire(1, {"a": 2, "b": 2})
+    cluster.take_over(2)
+    assert [name for name in ("older", "a", "b") if groups.carries(cluster.view, cluster[name], "x")] == ["a"]
+
+
 def test_forced_failover_starts_the_diverged_data_of_all() -> None:
     cluster = Database({"a": "x", "b": "x"}, "ab")
     cluster.replicate("ab", 2)
