@@ -485,7 +485,7 @@ class Replication:
         )
 
     def _choose_standby(self, view: View, group: list[Expanded], current: int | None) -> int:
-        """Return the configured standby if it is usable, or else the current one, or else the best other member."""
+        """Return a handover's target, or else the configured standby if usable, the current one or the best other."""
         instance = next(iter(db.with_replica(view, group)), group[0])
         if (handover := pending_handover(view, instance.id)) and not handover.copy:
             return handover.target  # It needs the last replication, even if it was being replaced as the standby.

@@ -185,6 +185,8 @@ def test_volume_arrives_where_an_older_instance_names_it(api: Daemon, path: str,
     failover.wait_protected(api, guest.name)
     api.post(guest.url + path, body)
     assert (guest.check(), guest.boots) == ("m2", 2)
+    status = failover.status(api, guest.name)
+    assert status["status"] != "Protected" and "only together with older" in status["message"], status
 
 
 @pytest.mark.release
