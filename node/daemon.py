@@ -78,6 +78,7 @@ from lxdnode.node.services import Services
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.applied_index import read_watermark
+from lxdnode.node.store.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tasks import Task
@@ -191,7 +192,7 @@ class _Daemon:
 
     def _node(self, opened: RaftNode, own: KeyPair, nursery: trio.Nursery) -> Node:
         """Build the daemon state that all services share."""
-        store = Store(opened, opened.identity.member, _admit)
+        store = Store(opened, opened.identity.member, SCHEMA, _admit)
         self._peers = Peers(self._directory, store)
         view = store.view()
         presented = own

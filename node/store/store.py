@@ -3,6 +3,7 @@
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
+from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
@@ -14,11 +15,9 @@ from lxdnode.drivers.cpu_work import origin
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node import budgets
 from lxdnode.node.errors import AlreadyDone, Invalid, NodeError, TooLarge, Unavailable
-from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.store import follow_ups, lifecycle_events
+from lxdnode.node.store import follow_ups
 from lxdnode.node.store.commit_markers import CommitMarkers, marker_index
 from lxdnode.node.store.evaluation import Evaluator
-from lxdnode.node.store.schema_version import outdated_message, unreleased_peer_message
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.errors import (
     DiskFull,
@@ -86,15 +85,34 @@ reverting: ContextVar[tuple[str, str]] = ContextVar("reverting", default=("", ""
 """The requestor that the current task works for, and the ID of the history entry that it reverts or ""."""
 
 
+@dataclass(frozen=True)
+class Schema:
+    """What the store needs to know about the records. They are defined above the store, so the daemon supplies this.
+
+    Attributes:
+        with_events: Adds the lifecycle events of an open transaction to the Raft transaction that was built from it.
+        describe_member: Returns a member's name and address for an error message, or "" if its ID is unknown.
+        outdated_message: Returns the error for a write that needs the given schema version, which this daemon lacks.
+    """
+
+    with_events: Callable[[Tx, Transaction], Transaction]
+    describe_member: Callable[[View, int], str]
+    outdated_message: Callable[[View, int], str]
+    unreleased_peer_message: Callable[[str], str]
+
+
 class Store:
     """Entry point for reading and writing the cluster database.
 
     Each write takes a `requestor` and a description (`request`), which are recorded in the history.
     """
 
-    def __init__(self, log: RaftNode, member: int, admit: Callable[[Tx], None] = lambda tx: None) -> None:
+    def __init__(
+        self, log: RaftNode, member: int, schema: Schema, admit: Callable[[Tx], None] = lambda tx: None
+    ) -> None:
         """Create the store. `admit` runs after every transaction function, and raises NodeError to reject it."""
         self.log = log
+        self._schema = schema
         self._admit = admit
         self.member = member
         self.unreleased_members: set[int] = set()
@@ -281,12 +299,9 @@ class Store:
         author, reverted = reverting.get()
         if reverted and author == requestor:
             request = f"{request} (revert of {reverted})"
-        change = tx.transaction(requestor, request, self.member, id)
-        events = (*lifecycle_events.derive(tx), *change.events)
-        location = lifecycle_events.location_of(tx.preview(), self.member) if events else ""
-        client = lifecycle_events.requestor_of(requestor)
+        change = self._schema.with_events(tx, tx.transaction(requestor, request, self.member, id))
         is_update = origin.get().is_update and not tx.is_mandatory
-        return msgspec.structs.replace(change, events=events, location=location, requestor=client, is_update=is_update)
+        return msgspec.structs.replace(change, is_update=is_update)
 
     def new_id(self) -> str:
         """Generate a transaction ID for a request that may need to be retried."""
@@ -361,7 +376,7 @@ class Store:
                 "its state directory. Nothing was changed; use another member, or free up space"
             ) from error
         except Outdated as error:
-            raise Unavailable(outdated_message(self.view(), error.needed)) from error
+            raise Unavailable(self._schema.outdated_message(self.view(), error.needed)) from error
         except Superseded as error:
             raise Unavailable(SUPERSEDED) from error
         except OutcomeUnknown as error:
@@ -430,7 +445,7 @@ class Store:
             return self.exclusion_reason
         if unreleased := self.unreleased_members.intersection(error.missing):
             peer = f"Member {self._names([min(unreleased)])}"
-            return f"No quorum: nothing was changed. {unreleased_peer_message(peer)}"
+            return f"No quorum: nothing was changed. {self._schema.unreleased_peer_message(peer)}"
         names = self._names(error.missing)
         if not names:
             return f"No quorum: {error}. Nothing was changed; try again in a moment"
@@ -447,9 +462,9 @@ class Store:
         return f"{message}. First start the missing members or restore their network: {names}" if names else message
 
     def _names(self, numbers: Sequence[int]) -> str:
-        known = dict(self.view().all(MEMBERS))
-        members = [known[str(number)] for number in numbers if str(number) in known]
-        return ", ".join(f"{member.name} ({member.address})" for member in members)
+        view = self.view()
+        names = (self._schema.describe_member(view, number) for number in numbers)
+        return ", ".join(name for name in names if name)
 
 
 def _history_size(before: State, change: Transaction) -> int:

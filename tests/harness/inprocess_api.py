@@ -42,6 +42,7 @@ from lxdnode.node.server.environment import HostInfo
 from lxdnode.node.server.tls_endpoints import Endpoints
 from lxdnode.node.services import Services
 from lxdnode.node.state import Node
+from lxdnode.node.store.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls.keypair import KeyPair, generate, save
@@ -240,7 +241,7 @@ async def _start(
         home / "raft", cluster=str(uuid.uuid4()), initial=_initial(member, len(members) > 1), member=member.number
     )
     await nursery.start(log.run)
-    store = Store(log, member.number, admission.check_transaction)
+    store = Store(log, member.number, SCHEMA, admission.check_transaction)
     await store.transact(lambda draft: _put_others(draft, member, members), requestor="test", request="TEST")
     events = Events()
     operations = Operations(nursery, member.number, member.incarnation, events.operation, Journal(home, str))

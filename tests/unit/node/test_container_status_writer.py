@@ -17,6 +17,7 @@ from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.profiles.records import Profile
 from lxdnode.node.storage.records import KIND, POOLS, Pool
 from lxdnode.node.store.applied_index import WatermarkWriter
+from lxdnode.node.store.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tasks import TaskRunner
@@ -43,7 +44,7 @@ async def _node(tmp_path: Path, nursery: trio.Nursery) -> Any:
     cluster = Cluster(tmp_path, nursery)
     await cluster.bootstrap(1)
     assert cluster.leader is not None
-    store, notes = Store(cluster.leader, 1), LocalState(tmp_path / "notes")
+    store, notes = Store(cluster.leader, 1, SCHEMA), LocalState(tmp_path / "notes")
     await store.transact(_make, requestor="test", request="create")
     parts = {"store": store, "log": store.log, "local_state": notes, "watermark": WatermarkWriter(tmp_path, store)}
     jobs = WorkQueue(TaskRunner(), "instances")

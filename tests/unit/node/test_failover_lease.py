@@ -32,6 +32,7 @@ from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SETTINGS, Setting
 from lxdnode.node.storage.records import KIND, POOLS, Pool
 from lxdnode.node.store.applied_index import WatermarkWriter
+from lxdnode.node.store.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.fsm.transaction import Transaction
@@ -83,7 +84,7 @@ async def member(tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.Monk
     cluster = raft.Cluster(tmp_path, nursery)
     await cluster.bootstrap(1)
     assert cluster.leader is not None
-    store, cgroups = Store(cluster.leader, 1), dict[str, str]()
+    store, cgroups = Store(cluster.leader, 1, SCHEMA), dict[str, str]()
     parts = {"store": store, "log": store.log, "watermark": WatermarkWriter(tmp_path, store)}
     node: Any = SimpleNamespace(
         **parts, member=1, directory=tmp_path, members=SimpleNamespace(), settings=SimpleNamespace(get=lambda _key: "")

@@ -46,6 +46,7 @@ from lxdnode.node.projects import limits, record_budget
 from lxdnode.node.reconcile.schedules import Job, JobScheduler
 from lxdnode.node.snapshots.scheduler import Scheduler
 from lxdnode.node.storage.records import POOLS, Pool
+from lxdnode.node.store.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import R, Table, Tx
 from lxdnode.node.trio_util import SLICE_SIZE
@@ -62,7 +63,7 @@ async def node(tmp_path: Path, nursery: trio.Nursery) -> Any:
     """Member 1, with the containers `IDS`, which use the profile `p`."""
     log = RaftNode.create(tmp_path, cluster="c", initial=change(None, member_put(1, voter=True)))
     await nursery.start(log.run)
-    store = Store(log, 1)
+    store = Store(log, 1, SCHEMA)
 
     def fill(tx: Tx) -> None:
         tx.put(PROFILES, "p", Profile(name="p", config={"limits.memory": "1kB"}))

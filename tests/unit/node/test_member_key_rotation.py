@@ -17,6 +17,7 @@ from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.operations.events import Events
 from lxdnode.node.server.tls_endpoints import Endpoints, Listener
 from lxdnode.node.state import Node
+from lxdnode.node.store.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls import keypair
@@ -33,7 +34,7 @@ async def _alone(tmp_path: Path, nursery: trio.Nursery) -> tuple[SimpleNamespace
     tx.put(MEMBERS, "1", document)
     log = RaftNode.create(tmp_path / "raft", cluster="c", initial=tx.transaction("test", "test", 1))
     await nursery.start(log.run)
-    store, listener = Store(log, 1), SimpleNamespace(set_certificates=lambda *_: None)
+    store, listener = Store(log, 1, SCHEMA), SimpleNamespace(set_certificates=lambda *_: None)
     members = SimpleNamespace(reachable=lambda: {1})
     node = SimpleNamespace(
         directory=tmp_path,

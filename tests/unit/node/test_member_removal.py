@@ -14,6 +14,7 @@ from lxdnode.node.local_state import LocalState
 from lxdnode.node.locks import Locks
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.records import MEMBERS, Member
+from lxdnode.node.store.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls.keypair import generate
@@ -25,7 +26,7 @@ from tests.harness.raft.transactions import member_put
 def _removals(log: RaftNode, directory: Path) -> remove_member.MemberRemovals:
     number = log.identity.member
     node: Any = SimpleNamespace(
-        store=Store(log, number), log=log, member=number, locks=Locks(), server_keypair=generate()
+        store=Store(log, number, SCHEMA), log=log, member=number, locks=Locks(), server_keypair=generate()
     )
     node.local_state, node.members = LocalState(directory / f"notes{number}"), SimpleNamespace(reachable=set)
     return remove_member.MemberRemovals(node, cast(Any, None))
@@ -38,7 +39,7 @@ async def test_removal_is_rolled_back_if_demotion_times_out(
     cluster = Cluster(tmp_path, nursery)
     await cluster.bootstrap(3)
     log = cluster.logs[1]
-    store = Store(log, 1)
+    store = Store(log, 1, SCHEMA)
 
     def rule(draft: Tx) -> None:
         draft.put(MEMBERS, "3", Member(number=3, name="m3", voter=True))
@@ -59,7 +60,7 @@ async def test_late_rollback_does_not_cancel_removal_by_another_member(tmp_path:
     def phase() -> str:
         return dict(store.view().all(MEMBERS))["3"].phase
 
-    store, third = Store(cluster.logs[1], 1), Member(number=3, name="m3", voter=True)
+    store, third = Store(cluster.logs[1], 1, SCHEMA), Member(number=3, name="m3", voter=True)
     await store.transact(lambda draft: draft.put(MEMBERS, "3", third), requestor="test", request="name it")
     nursery.start_soon(_removals(cluster.logs[2], tmp_path).remove, "m3", True, "test")
     await within(5, lambda: phase() == "leaving")
@@ -88,7 +89,7 @@ async def test_no_demotion_while_needed_voter_has_hung_disk(tmp_path: Path, nurs
     leaving, hanging = cluster.logs.keys() - {own}
     await cluster.logs[hanging].wait_until_caught_up()
     settings, members = SimpleNamespace(number=lambda _key: 3), SimpleNamespace(stopping=set)
-    node: Any = SimpleNamespace(store=Store(leader, own), member=own, settings=settings, members=members)
+    node: Any = SimpleNamespace(store=Store(leader, own, SCHEMA), member=own, settings=settings, members=members)
     nursery.start_soon(voters.run, node, cast(Any, None), leader)
     cluster.logs[hanging]._workers[0].submit(cast(Any, mended.wait), lambda _failure: None)
     try:
@@ -114,7 +115,7 @@ async def test_spare_with_recently_hung_disk_is_not_promoted(
     dead = cluster.follower.identity.member
     await spare.wait_until_caught_up()
     settings, members = SimpleNamespace(number=lambda _key: 3), SimpleNamespace(stopping=set)
-    node: Any = SimpleNamespace(store=Store(leader, own), member=own, settings=settings, members=members)
+    node: Any = SimpleNamespace(store=Store(leader, own, SCHEMA), member=own, settings=settings, members=members)
     spare._workers[0].submit(cast(Any, mended.wait), lambda _failure: None)
     try:
         before = leader.status().last

@@ -13,6 +13,7 @@ from lxdnode.node.local_state import LocalState
 from lxdnode.node.locks import Locks
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.moves.recovery import MoveRecovery
+from lxdnode.node.store.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.node import RaftNode
@@ -23,7 +24,7 @@ from tests.harness.raft.transactions import member_put
 async def test_late_takeover_commit_does_not_leave_container_busy(tmp_path: Path, nursery: trio.Nursery) -> None:
     log = RaftNode.create(tmp_path / "raft", cluster="c", initial=change(None, member_put(1, voter=True)))
     await nursery.start(log.run)
-    store, abandoned = Store(log, 1), Instance(name="c", member=2, pool="ceph")
+    store, abandoned = Store(log, 1, SCHEMA), Instance(name="c", member=2, pool="ceph")
     await store.transact(lambda draft: draft.put(INSTANCES, "id", abandoned), requestor="test", request="create")
     node: Any = SimpleNamespace(
         store=store, member=1, local_state=LocalState(tmp_path), locks=Locks(), directory=tmp_path

@@ -11,6 +11,7 @@ from lxdnode.node.instances.lifecycle.profile_changes import _SIZES, ProfileChan
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.locks import Locks
 from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.store.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.raft.node import RaftNode
 from tests.harness.raft.cluster import change
@@ -22,7 +23,7 @@ async def test_unused_profile_reads_local_state_only_if_it_has_or_had_a_size(
 ) -> None:
     log = RaftNode.create(tmp_path / "raft", cluster="c", initial=change(None, member_put(1, voter=True)))
     await nursery.start(log.run)
-    store, reads = Store(log, 1), []
+    store, reads = Store(log, 1, SCHEMA), []
 
     class CountingState(LocalState):
         def get(self, kind: Any, name: str) -> Any:

@@ -16,6 +16,7 @@ from lxdnode.node.storage import pools_db, volumes_db
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import KIND, Pool
 from lxdnode.node.storage.shared_pools import SharedPools
+from lxdnode.node.store.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from tests.harness.raft.cluster import Cluster, within
 
@@ -48,7 +49,7 @@ async def test_osd_pool_is_kept_when_creation_outcome_is_unknown(
     leader = cluster.leader
     assert leader is not None
     me = leader.identity.member
-    node: Any = SimpleNamespace(store=Store(leader, me), log=leader, member=me, directory=tmp_path)
+    node: Any = SimpleNamespace(store=Store(leader, me, SCHEMA), log=leader, member=me, directory=tmp_path)
     shared = SharedPools(node, pools=None)  # type: ignore[arg-type]  # Not used when creating a pool.
 
     async def create(error: Exception | None = None) -> None:
@@ -104,7 +105,7 @@ async def test_late_deletion_spares_osd_pool_reused_by_new_pool(
     cluster = Cluster(tmp_path, nursery)
     await cluster.bootstrap(1)
     assert cluster.leader is not None
-    node: Any = SimpleNamespace(store=Store(cluster.leader, 1), member=1, directory=tmp_path)
+    node: Any = SimpleNamespace(store=Store(cluster.leader, 1, SCHEMA), member=1, directory=tmp_path)
     old, new = (
         Pool(name=one, driver="ceph", config={"ceph.osd.pool_name": osd}) for one, osd in (("p", "p"), (name, place))
     )

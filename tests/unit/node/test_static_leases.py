@@ -15,6 +15,7 @@ from lxdnode.node.instances.records import INSTANCES, STATUS, Expanded, Instance
 from lxdnode.node.networks import static_leases
 from lxdnode.node.networks.static_leases import LeaseWriter, NetworkLeases, StaticLeases, needs_reload
 from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.store.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import REFS, Marker, R, Table, View
 from lxdnode.raft.fsm import state
@@ -29,7 +30,7 @@ async def store_with(names: str, directory: Path, nursery: trio.Nursery) -> Stor
     """Return a store with one container per letter, each with a NIC on `br0` from its profile."""
     log = RaftNode.create(directory, cluster="c", initial=change(None, member_put(1, voter=True)))
     await nursery.start(log.run)
-    store = Store(log, 1)
+    store = Store(log, 1, SCHEMA)
     await put(store, PROFILES, "p", on("br0"))
     for name in names:
         await put(store, INSTANCES, name, Instance(name=name, member=1, pool="default", profiles=["p"]))

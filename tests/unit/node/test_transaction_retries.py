@@ -11,6 +11,7 @@ import trio
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import AlreadyDone, Invalid, Unavailable
 from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.store.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.errors import NotProposed, OutcomeUnknown
@@ -29,7 +30,7 @@ async def store(tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.Monke
     monkeypatch.setattr(state, "RESULTS_KEPT", KEPT)
     log = RaftNode.create(tmp_path / "raft", cluster="c", initial=change(None, member_put(1, voter=True)))
     await nursery.start(log.run)
-    return Store(log, 1)
+    return Store(log, 1, SCHEMA)
 
 
 async def _increment(store: Store, transaction: str | None = None, undo: Rollback | None = None) -> None:
@@ -92,7 +93,7 @@ async def test_retry_of_pending_transaction_reports_unknown_outcome(
     leader = cluster.leader
     assert leader is not None
     others = [number for number in cluster.logs if number != leader.identity.member]
-    store = Store(leader, leader.identity.member)
+    store = Store(leader, leader.identity.member, SCHEMA)
     with monkeypatch.context() as patch, pytest.raises(Unavailable) as unknown:
         for number in others:  # As in a power loss: the connections go silent without closing.
             patch.setattr(cluster.logs[number]._transport, "_receive", lambda member, messages: None)

@@ -28,6 +28,7 @@ from lxdnode.node.storage.volume_copies import CopySource, CopyTarget, VolumeCop
 from lxdnode.node.storage.volumes import Volumes
 from lxdnode.node.store.applied_index import WatermarkWriter
 from lxdnode.node.store.deletion_retries import DeletionRetries
+from lxdnode.node.store.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from tests.harness.raft.cluster import Cluster, within
@@ -85,7 +86,7 @@ class SharedPoolCluster:
         driver.images, driver.held = self.images, self.held
         driver.mount_point.mkdir(parents=True, exist_ok=True)
         node: Any = SimpleNamespace(
-            store=Store(log, number), log=log, member=number, local_state=LocalState(directory / "notes")
+            store=Store(log, number, SCHEMA), log=log, member=number, local_state=LocalState(directory / "notes")
         )
         node.watermark = WatermarkWriter(directory, node.store)
         node.locks, node.deletion_retries, node.wait_until_ready = Locks(), DeletionRetries(), trio.lowlevel.checkpoint
@@ -130,8 +131,8 @@ async def place(tmp_path: Path, nursery: trio.Nursery) -> SharedPoolCluster:
 
     cluster = Cluster(tmp_path, nursery)
     await cluster.bootstrap(3)
-    await Store(cluster.logs[1], 1).transact(write, requestor="test", request="create")
-    await within(5, lambda: all(Store(log, 1).view().find(KIND, "p") for log in cluster.logs.values()))
+    await Store(cluster.logs[1], 1, SCHEMA).transact(write, requestor="test", request="create")
+    await within(5, lambda: all(Store(log, 1, SCHEMA).view().find(KIND, "p") for log in cluster.logs.values()))
     return SharedPoolCluster(cluster)
 
 
