@@ -27,9 +27,9 @@ from lxdnode.api.server.websockets import Socket
 from lxdnode.drivers import cpu_work
 from lxdnode.node import budgets
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, Unavailable, error_message, first_exception
+from lxdnode.node.records.schema_version import unreleased_peer_message
 from lxdnode.node.services import Services
 from lxdnode.node.settings.settings import Settings
-from lxdnode.node.store.schema_version import unreleased_peer_message
 
 logger = structlog.get_logger(__name__)
 _REQUESTS_PER_PASS = 4

@@ -11,9 +11,9 @@ import trio
 
 from lxdnode.api.request import ApiRequest
 from lxdnode.node import budgets
-from lxdnode.node.certificates.records import CERTIFICATES
 from lxdnode.node.errors import Invalid
-from lxdnode.node.store.lifecycle_events import person_of
+from lxdnode.node.records.certificates import CERTIFICATES
+from lxdnode.node.records.lifecycle_events import person_of
 
 logger = structlog.get_logger(__name__)
 T = TypeVar("T")

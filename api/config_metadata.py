@@ -12,12 +12,12 @@ from lxdnode.drivers.network.keys import MACVLAN, NETWORK, OVERLAY, PHYSICAL
 from lxdnode.drivers.storage.keys import POOL, VOLUME, is_pool_key_of, is_volume_key_of
 from lxdnode.drivers.storage.registry import DRIVER_NAMES
 from lxdnode.node.auth.entitlements import ENTITLEMENTS, INSTANCE
-from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS
 from lxdnode.node.instances.placement.placement_groups import PLACEMENT_GROUP_KEYS
 from lxdnode.node.members.keys import MEMBER_KEYS
 from lxdnode.node.notifications import channels
 from lxdnode.node.offsite_backups.targets import TARGET_KEYS
 from lxdnode.node.projects.keys import PROJECT_KEYS
+from lxdnode.node.records.instance_keys import INSTANCE_KEYS
 from lxdnode.node.settings.keys import SERVER_KEYS
 
 

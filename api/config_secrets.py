@@ -6,7 +6,7 @@ import msgspec
 
 from lxdnode.api.types.instances import Instance, Snapshot
 from lxdnode.node.auth.grants import Entitlement, Grants
-from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS
+from lxdnode.node.records.instance_keys import INSTANCE_KEYS
 
 _REVEALING = (Entitlement.EDIT, Entitlement.FILES)
 _State = dict[str, Any] | msgspec.Raw | None

@@ -28,15 +28,16 @@ from lxdnode.drivers.linux.scm_rights import Stream
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http import h11_limits
 from lxdnode.node.images.images import Images
-from lxdnode.node.images.records import IMAGES, image_group
-from lxdnode.node.instances.config import cloud_init, ssh_keys
-from lxdnode.node.instances.config.instance_keys import allows_guest_api, allows_guest_images
+from lxdnode.node.instances.config import cloud_init
 from lxdnode.node.instances.driver.handle import DEVLXD_EVENT_TYPES, InstanceHandle
-from lxdnode.node.instances.records import READY, Devices, Expanded, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.members.db import is_clustered, name_of
-from lxdnode.node.members.records import STANDALONE
-from lxdnode.node.projects.records import IMAGES_FEATURE, effective_project
+from lxdnode.node.records import ssh_keys
+from lxdnode.node.records.images import IMAGES, image_group
+from lxdnode.node.records.instance_keys import allows_guest_api, allows_guest_images
+from lxdnode.node.records.instances import READY, Devices, Expanded, expand
+from lxdnode.node.records.members import STANDALONE
+from lxdnode.node.records.projects import IMAGES_FEATURE, effective_project
 from lxdnode.node.state import Node
 from lxdnode.node.trio_util import unwrap_exception_groups
 

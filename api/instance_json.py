@@ -12,7 +12,8 @@ from lxdnode.api.types.instances import Instance, Snapshot
 from lxdnode.node.auth.grants import Grants
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.failures import failure_of
-from lxdnode.node.instances.records import (
+from lxdnode.node.members.db import name_of
+from lxdnode.node.records.instances import (
     ERROR,
     FAILURES,
     INSTANCES,
@@ -23,12 +24,11 @@ from lxdnode.node.instances.records import (
     displayed_state,
     expand,
 )
-from lxdnode.node.instances.records import Backup as BackupRecord
-from lxdnode.node.instances.records import Instance as InstanceRecord
-from lxdnode.node.instances.records import Snapshot as SnapshotRecord
-from lxdnode.node.members.db import name_of
-from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.records.instances import Backup as BackupRecord
+from lxdnode.node.records.instances import Instance as InstanceRecord
+from lxdnode.node.records.instances import Snapshot as SnapshotRecord
+from lxdnode.node.records.members import MEMBERS
+from lxdnode.node.records.profiles import PROFILES
 from lxdnode.node.store.tables import View
 from lxdnode.node.timeutil import ZERO_TIME, to_datetime
 

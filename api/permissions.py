@@ -8,7 +8,8 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.drivers.instance_type import INSTANCE_TYPES
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.projects import restrictions
-from lxdnode.node.projects.records import (
+from lxdnode.node.projects.uploads import Decompression, Upload
+from lxdnode.node.records.projects import (
     IMAGES_FEATURE,
     NETWORKS_FEATURE,
     PROFILES_FEATURE,
@@ -17,7 +18,6 @@ from lxdnode.node.projects.records import (
     get_project,
     project_names,
 )
-from lxdnode.node.projects.uploads import Decompression, Upload
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 
 Scope = Literal["server", "path", "project", "list", "instance"]

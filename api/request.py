@@ -26,10 +26,10 @@ from lxdnode.node.auth.trust import check_still_trusted
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, PreconditionFailed, TooLarge
 from lxdnode.node.history.queries import ENTRY_ID
 from lxdnode.node.http.destinations import DestinationFilter
-from lxdnode.node.instances.records import KIND as INSTANCE_KIND
 from lxdnode.node.members.db import resolve_target
 from lxdnode.node.projects.addresses import destination_filter
-from lxdnode.node.projects.records import effective_project, get_project, with_project
+from lxdnode.node.records.instances import KIND as INSTANCE_KIND
+from lxdnode.node.records.projects import effective_project, get_project, with_project
 from lxdnode.node.services import Services
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 from lxdnode.node.trio_util import run_until, take_turn

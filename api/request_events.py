@@ -13,7 +13,7 @@ from lxdnode.api import audit, backup_stream
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.types.instances import ExecPost
 from lxdnode.node.images import db as image_db
-from lxdnode.node.projects.records import IMAGES_FEATURE, with_project
+from lxdnode.node.records.projects import IMAGES_FEATURE, with_project
 from lxdnode.raft.fsm.transaction import Event
 
 Context = dict[str, Any] | None

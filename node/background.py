@@ -7,19 +7,19 @@ import trio
 from lxdnode.node.cluster import health, resync, upgrade, voters
 from lxdnode.node.diagnostics import instance_checks
 from lxdnode.node.failover import monitor as failover_monitor
-from lxdnode.node.failover.records import FAILOVERS
 from lxdnode.node.instances import logs
 from lxdnode.node.instances.addresses import ports
 from lxdnode.node.instances.placement import vm_features
 from lxdnode.node.instances.volumes.quota_repair import repair_quotas
-from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.metrics.usage_history import UsageRecorder
 from lxdnode.node.networks.external import holder as address_holder
-from lxdnode.node.networks.records import PORT_BACKLOG
 from lxdnode.node.reconcile.loop import run_reconcilers
+from lxdnode.node.records.failover import FAILOVERS
+from lxdnode.node.records.members import MEMBERS
+from lxdnode.node.records.networks import PORT_BACKLOG
+from lxdnode.node.records.storage import VOLUME_BACKUPS
 from lxdnode.node.services import Services
 from lxdnode.node.storage import trash_volumes
-from lxdnode.node.storage.records import VOLUME_BACKUPS
 from lxdnode.node.tasks import Task
 from lxdnode.raft.node import RaftNode
 

@@ -70,7 +70,8 @@ from lxdnode.node.operations.events import Events
 from lxdnode.node.operations.journal import Journal
 from lxdnode.node.operations.operations import Operations
 from lxdnode.node.projects import admission
-from lxdnode.node.projects.records import project_id
+from lxdnode.node.records.projects import project_id
+from lxdnode.node.records.schema import SCHEMA
 from lxdnode.node.server.configuration import Configuration
 from lxdnode.node.server.environment import HostInfo
 from lxdnode.node.server.tls_endpoints import Endpoints, Listener
@@ -78,7 +79,6 @@ from lxdnode.node.services import Services
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.applied_index import read_watermark
-from lxdnode.node.store.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tasks import Task

@@ -38,7 +38,6 @@ from lxdnode.node.instances.lifecycle.profile_changes import ProfileChanges
 from lxdnode.node.instances.lifecycle.reconcile import InstanceReconciler
 from lxdnode.node.instances.lifecycle.undelete import Undelete
 from lxdnode.node.instances.placement.placement import Launches
-from lxdnode.node.instances.records import INSTANCES, expand
 from lxdnode.node.instances.running.runner import NewDrivers, Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.local_state import log_recovery_errors
@@ -48,6 +47,7 @@ from lxdnode.node.moves.source import MoveSource
 from lxdnode.node.moves.target import MoveTarget
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.reconcile.loop import Reconciler
+from lxdnode.node.records.instances import INSTANCES, expand
 from lxdnode.node.snapshots.manager import Snapshots
 from lxdnode.node.snapshots.scheduler import Scheduler
 from lxdnode.node.state import Node

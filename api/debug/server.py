@@ -14,8 +14,8 @@ from lxdnode.api.request import fields
 from lxdnode.api.server.listener import accept
 from lxdnode.node.errors import Invalid
 from lxdnode.node.http import h11_limits
+from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.settings.keys import DEBUG_ADDRESS, default_to_loopback
-from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.state import Node
 from lxdnode.raft.histogram import BOUNDS
 from lxdnode.raft.node import RaftNode

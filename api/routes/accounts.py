@@ -15,10 +15,10 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.auth_roles import entity_of, require_permission_manager
 from lxdnode.node.auth import accounts, common_roles, directory, password_logins
 from lxdnode.node.auth.password_logins import Attempt, SecondFactorNeeded
-from lxdnode.node.auth.records import PASSWORD
 from lxdnode.node.certificates import tokens
 from lxdnode.node.errors import Forbidden, Invalid, Unavailable
-from lxdnode.node.store.lifecycle_events import url
+from lxdnode.node.records.auth import PASSWORD
+from lxdnode.node.records.lifecycle_events import url
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.timeutil import to_datetime
 

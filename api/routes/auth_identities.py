@@ -21,15 +21,15 @@ from lxdnode.node.auth.entitlements import INSTANCE, PROJECT, SERVER, held
 from lxdnode.node.auth.explain import explain
 from lxdnode.node.auth.grants import Entitlement, Grants
 from lxdnode.node.auth.identity import Caller
-from lxdnode.node.auth.records import CREDENTIALS, IDENTITIES, OIDC, PASSWORD, TLS
 from lxdnode.node.certificates import db as certificate_db
 from lxdnode.node.certificates import tokens
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
 from lxdnode.node.operations.operations import ownerless_id
-from lxdnode.node.projects.records import project_names
+from lxdnode.node.records.auth import CREDENTIALS, IDENTITIES, OIDC, PASSWORD, TLS
+from lxdnode.node.records.lifecycle_events import url
+from lxdnode.node.records.projects import project_names
 from lxdnode.node.settings.keys import TRUST_CA
 from lxdnode.node.settings.settings import value_of
-from lxdnode.node.store.lifecycle_events import url
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.timeutil import ZERO_TIME, to_datetime
 from lxdnode.node.tls.fingerprint import fingerprint_of

@@ -15,17 +15,17 @@ from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.storage.keys import expiry_time
 from lxdnode.node.certificates import db as certificate_db
 from lxdnode.node.certificates import tokens
-from lxdnode.node.certificates.records import Certificate as Record
-from lxdnode.node.certificates.records import Token
 from lxdnode.node.errors import Forbidden, Invalid, not_found
 from lxdnode.node.http.operation_websockets import new_secret
-from lxdnode.node.members.records import MEMBERS, SERVING
 from lxdnode.node.operations.operations import ownerless_id
-from lxdnode.node.projects.records import names_of_ids
+from lxdnode.node.records.certificates import Certificate as Record
+from lxdnode.node.records.certificates import Token
+from lxdnode.node.records.lifecycle_events import requestor_of
+from lxdnode.node.records.members import MEMBERS, SERVING
+from lxdnode.node.records.projects import names_of_ids
 from lxdnode.node.server.environment import addresses_of
 from lxdnode.node.settings.keys import ADDRESS, TOKEN_EXPIRY, TRUST_CA
 from lxdnode.node.settings.settings import value_of
-from lxdnode.node.store.lifecycle_events import requestor_of
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.fingerprint import fingerprint_of
 

@@ -30,18 +30,18 @@ from lxdnode.api.types.cluster import (
 from lxdnode.api.types.storage import Inodes, Resources, Space
 from lxdnode.drivers.storage.keys import expiry_time
 from lxdnode.node.certificates import tokens
-from lxdnode.node.certificates.records import Token
 from lxdnode.node.cluster import member_settings
 from lxdnode.node.cluster.join import JoinRequest
 from lxdnode.node.errors import Invalid
 from lxdnode.node.http.operation_websockets import new_secret
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import BLOCKED, MemberStatus, daemon_version, member_status
-from lxdnode.node.members.records import STANDALONE, Member, MemberSettings, settings_of
 from lxdnode.node.operations.operations import ownerless_id
 from lxdnode.node.projects import trash
+from lxdnode.node.records.certificates import Token
+from lxdnode.node.records.lifecycle_events import requestor_of
+from lxdnode.node.records.members import STANDALONE, Member, MemberSettings, settings_of
 from lxdnode.node.settings.keys import JOIN_TOKEN_EXPIRY
-from lxdnode.node.store.lifecycle_events import requestor_of
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.keypair import check
 

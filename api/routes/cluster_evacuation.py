@@ -14,11 +14,11 @@ from lxdnode.node.evacuation import plan
 from lxdnode.node.evacuation.manager import Job
 from lxdnode.node.evacuation.policy import MODES, SKIP
 from lxdnode.node.evacuation.steps import Relocation, Resumption
-from lxdnode.node.instances.records import Expanded
 from lxdnode.node.members import db as member_db
 from lxdnode.node.networks.external import moves as address_moves
 from lxdnode.node.operations.operations import Operation
-from lxdnode.node.store.lifecycle_events import attribute_to
+from lxdnode.node.records.instances import Expanded
+from lxdnode.node.records.lifecycle_events import attribute_to
 
 blueprint = ApiBlueprint("cluster_evacuation", __name__, needs_project=False)
 

@@ -12,9 +12,9 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.auth.grants import Entitlement, instance_in
 from lxdnode.node.cluster import status
 from lxdnode.node.errors import Invalid
-from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.operations.events import TYPES, Listener, encode, lifecycle
-from lxdnode.node.projects.records import named_since
+from lxdnode.node.records.instances import INSTANCES
+from lxdnode.node.records.projects import named_since
 from lxdnode.node.store.tables import NAMES, View, names_group
 
 blueprint = ApiBlueprint("events", __name__)

@@ -9,9 +9,9 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.load_balancers import AddressPost
 from lxdnode.node.members import db as member_db
 from lxdnode.node.networks.external import moves
-from lxdnode.node.networks.external.records import services
 from lxdnode.node.networks.external.status import AddressStatus, Candidates
 from lxdnode.node.networks.forwards import canonical
+from lxdnode.node.records.external_addresses import services
 from lxdnode.node.store.tables import Tx
 
 blueprint = ApiBlueprint("external_addresses", __name__)

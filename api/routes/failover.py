@@ -17,11 +17,11 @@ from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import Forbidden, Invalid, Unavailable
 from lxdnode.node.failover import bound_addresses, copies, handover, status
 from lxdnode.node.failover.copies import DataCopy
-from lxdnode.node.failover.records import Handover, VolumeRef
 from lxdnode.node.failover.replication import ReplicaRequest
 from lxdnode.node.failover.status import FailoverStatus
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.projects.records import VOLUMES_FEATURE
+from lxdnode.node.records.failover import Handover, VolumeRef
+from lxdnode.node.records.projects import VOLUMES_FEATURE
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.trio_util import Sliced
 

@@ -12,9 +12,9 @@ from lxdnode.api.types.images import Alias, AliasesPost, AliasPost, AliasPut
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.node.errors import not_found
 from lxdnode.node.images import db as image_db
-from lxdnode.node.images.records import ALIASES, IMAGES, image_group
-from lxdnode.node.images.records import Alias as Record
-from lxdnode.node.projects.records import IMAGES_FEATURE, with_project
+from lxdnode.node.records.images import ALIASES, IMAGES, image_group
+from lxdnode.node.records.images import Alias as Record
+from lxdnode.node.records.projects import IMAGES_FEATURE, with_project
 from lxdnode.node.store.tables import Tx, View
 
 blueprint = ApiBlueprint("image_aliases", __name__)

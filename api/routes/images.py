@@ -30,8 +30,6 @@ from lxdnode.node.images import pushes
 from lxdnode.node.images.downloads import DownloadOptions
 from lxdnode.node.images.files import IncomingImage
 from lxdnode.node.images.images import UploadOptions
-from lxdnode.node.images.records import USES, ImageUse, Remote, image_group, secret_of
-from lxdnode.node.images.records import Image as Record
 from lxdnode.node.images.remotes import url as remote_url
 from lxdnode.node.images.remotes.offered import is_fingerprint
 from lxdnode.node.instances import db as instance_db
@@ -39,8 +37,10 @@ from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.volumes.publish import PublishSource, publish
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.operations.operations import Operation
-from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE
-from lxdnode.node.projects.records import IMAGES_FEATURE, with_project
+from lxdnode.node.records.images import USES, ImageUse, Remote, image_group, secret_of
+from lxdnode.node.records.images import Image as Record
+from lxdnode.node.records.profiles import DEFAULT as DEFAULT_PROFILE
+from lxdnode.node.records.projects import IMAGES_FEATURE, with_project
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.timeutil import ZERO_TIME, expiry_seconds, to_datetime
 from lxdnode.node.version import VERSION

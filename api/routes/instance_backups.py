@@ -22,8 +22,8 @@ from lxdnode.api.routes.instances import find_local_instance
 from lxdnode.api.types.backups import NEVER, Backup, BackupPost, BackupsPost
 from lxdnode.node.images.db import check_compressor
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.records import Backup as Record
-from lxdnode.node.projects.records import with_project
+from lxdnode.node.records.instances import Backup as Record
+from lxdnode.node.records.projects import with_project
 from lxdnode.node.storage import backup_db
 
 blueprint = ApiBlueprint("instance_backups", __name__)

@@ -18,9 +18,9 @@ from lxdnode.api.types.instances import ExecPost
 from lxdnode.node.errors import Invalid, NotFound
 from lxdnode.node.images.http_bodies import open_with_size
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.records import Expanded
 from lxdnode.node.instances.sessions.execution import CommandRequest, ExecSession
-from lxdnode.node.projects.records import with_project
+from lxdnode.node.records.instances import Expanded
+from lxdnode.node.records.projects import with_project
 
 blueprint = ApiBlueprint("instance_exec", __name__)
 

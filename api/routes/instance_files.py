@@ -32,7 +32,6 @@ from lxdnode.drivers.linux.files import RAMFS, TMPFS, Attributes, Entry, Root, S
 from lxdnode.drivers.storage.tar_transfer import prepend
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
 from lxdnode.node.instances.driver.handle import InstanceHandle
-from lxdnode.node.instances.records import Expanded
 from lxdnode.node.instances.sessions.files import (
     check_write_persists,
     has_memory_limit,
@@ -42,6 +41,7 @@ from lxdnode.node.instances.sessions.files import (
     write_to_memory,
 )
 from lxdnode.node.instances.sessions.guest_files import GuestFile
+from lxdnode.node.records.instances import Expanded
 from lxdnode.node.timeutil import to_datetime
 from lxdnode.node.trio_util import Sliced
 

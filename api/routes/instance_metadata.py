@@ -19,8 +19,8 @@ from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images import metadata
 from lxdnode.drivers.images.metadata import Metadata, decode, encode
 from lxdnode.node.errors import Invalid, NotFound, TooLarge
-from lxdnode.node.instances.records import Expanded
 from lxdnode.node.instances.sessions.files import check_write_persists
+from lxdnode.node.records.instances import Expanded
 
 blueprint = ApiBlueprint("instance_metadata", __name__)
 

@@ -23,7 +23,6 @@ from lxdnode.node.http.client import pin
 from lxdnode.node.http.operation_websockets import OperationWebsockets
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.lifecycle.creation import new_id
-from lxdnode.node.instances.records import Expanded
 from lxdnode.node.members.db import find_member, is_clustered
 from lxdnode.node.migration_protocol.dial import connect_member_operation, connect_operation
 from lxdnode.node.migration_protocol.session import (
@@ -35,7 +34,8 @@ from lxdnode.node.migration_protocol.session import (
 )
 from lxdnode.node.operations.operations import Operation, parse_id
 from lxdnode.node.projects import restrictions
-from lxdnode.node.projects.records import with_project
+from lxdnode.node.records.instances import Expanded
+from lxdnode.node.records.projects import with_project
 from lxdnode.node.storage import volume_copies
 
 Work = Callable[[Operation, MigrationSockets, ProgressCallback], Awaitable[None]]

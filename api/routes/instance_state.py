@@ -23,7 +23,10 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import failover_policy, states
 from lxdnode.node.instances.failures import failure_of
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import (
+from lxdnode.node.members.db import name_of
+from lxdnode.node.operations.operations import Operation
+from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.instances import (
     FAILURES,
     FROZEN,
     INSTANCES,
@@ -34,10 +37,7 @@ from lxdnode.node.instances.records import (
     Status,
     update_error,
 )
-from lxdnode.node.members.db import name_of
-from lxdnode.node.operations.operations import Operation
-from lxdnode.node.projects.records import with_project
-from lxdnode.node.store import lifecycle_events
+from lxdnode.node.records.projects import with_project
 from lxdnode.node.store.tables import View
 from lxdnode.node.trio_util import run_until
 

@@ -12,7 +12,7 @@ from lxdnode.api.types.instances import UpdatePost
 from lxdnode.node.application_updates.updater import UpdateRequest
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.operations.operations import Operation
-from lxdnode.node.projects.records import IMAGES_FEATURE, VOLUMES_FEATURE
+from lxdnode.node.records.projects import IMAGES_FEATURE, VOLUMES_FEATURE
 
 blueprint = ApiBlueprint("instance_updates", __name__)
 

@@ -39,29 +39,29 @@ from lxdnode.node.errors import Forbidden, Invalid, NodeError
 from lxdnode.node.evacuation.manager import Job
 from lxdnode.node.evacuation.policy import LIVE_MIGRATE, announce_pause, live_obstacle, moves_saved_state, needs_restart
 from lxdnode.node.exports import importer
-from lxdnode.node.images.records import is_remote
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import groups, name_reservations, snapshot_db, states
 from lxdnode.node.instances.config import validation, volatile
-from lxdnode.node.instances.config.instance_keys import CLUSTER_GROUP
 from lxdnode.node.instances.intents import wait_for_recovery
 from lxdnode.node.instances.lifecycle import creation
 from lxdnode.node.instances.lifecycle.overrides import MoveOverrides
 from lxdnode.node.instances.placement import placement
-from lxdnode.node.instances.records import INSTANCES, STOPPED, Expanded, expand
 from lxdnode.node.instances.volumes import source
 from lxdnode.node.members.db import name_of
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.moves import volumes as move_volumes
 from lxdnode.node.moves.combined import Step
-from lxdnode.node.offsite_backups.records import SCHEDULE
 from lxdnode.node.operations.cancellation import point_of_no_return
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.operations.turns import waiting_for_guest
 from lxdnode.node.projects import restrictions
-from lxdnode.node.projects.records import IMAGES_FEATURE, get_project, qualify, with_project
+from lxdnode.node.records.images import is_remote
+from lxdnode.node.records.instance_keys import CLUSTER_GROUP
+from lxdnode.node.records.instances import INSTANCES, STOPPED, Expanded, expand
+from lxdnode.node.records.offsite_backups import SCHEDULE
+from lxdnode.node.records.projects import IMAGES_FEATURE, get_project, qualify, with_project
+from lxdnode.node.records.storage import POOLS
 from lxdnode.node.storage import backup_db, disks
-from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.trio_util import Sliced
 

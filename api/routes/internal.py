@@ -14,13 +14,13 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.storage.keys import PREALLOCATE
 from lxdnode.node.auth.trust import check_still_trusted, is_valid
 from lxdnode.node.certificates import tokens
-from lxdnode.node.certificates.records import JOIN_TOKENS
 from lxdnode.node.cluster import status
 from lxdnode.node.errors import Forbidden, NotFound, Unavailable
 from lxdnode.node.members.join_request import JoinPayload
-from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE
-from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.storage.records import POOLS
+from lxdnode.node.records.certificates import JOIN_TOKENS
+from lxdnode.node.records.profiles import DEFAULT as DEFAULT_PROFILE
+from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.storage import POOLS
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx
 from lxdnode.node.tls.keypair import check
 

@@ -12,7 +12,7 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.moves import live_machine
 from lxdnode.node.moves.target import HandoverRequest
-from lxdnode.node.store.lifecycle_events import attribute_to
+from lxdnode.node.records.lifecycle_events import attribute_to
 
 blueprint = ApiBlueprint("internal_moves", __name__)
 

@@ -12,9 +12,9 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.auth import identity, logins
-from lxdnode.node.auth.records import Login
 from lxdnode.node.auth.trust import grants
 from lxdnode.node.errors import Forbidden, Unavailable
+from lxdnode.node.records.auth import Login
 from lxdnode.node.settings.keys import LOGIN_EXPIRY
 from lxdnode.node.timeutil import to_datetime
 

@@ -12,8 +12,8 @@ from lxdnode.api.types.networks import NetworkAcl, NetworkAclPut, NetworkAclsPos
 from lxdnode.drivers.network import acl
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.networks import acls, used_by
-from lxdnode.node.networks.records import ACLS, Acl
-from lxdnode.node.projects.records import NETWORKS_FEATURE, with_project
+from lxdnode.node.records.networks import ACLS, Acl
+from lxdnode.node.records.projects import NETWORKS_FEATURE, with_project
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 from lxdnode.node.trio_util import Sliced
 

@@ -18,9 +18,9 @@ from lxdnode.node.errors import Invalid
 from lxdnode.node.members.db import name_of
 from lxdnode.node.networks import forwards
 from lxdnode.node.networks.external import moves
-from lxdnode.node.networks.external.records import HOLDINGS
 from lxdnode.node.networks.external.status import location_of
-from lxdnode.node.networks.records import FORWARDS, NETWORKS, OVERLAY, Forward, Network
+from lxdnode.node.records.external_addresses import HOLDINGS
+from lxdnode.node.records.networks import FORWARDS, NETWORKS, OVERLAY, Forward, Network
 from lxdnode.node.store.tables import Tx, View
 
 blueprint = ApiBlueprint("network_forwards", __name__)

@@ -22,9 +22,9 @@ from lxdnode.api.types.load_balancers import (
 from lxdnode.node.networks import load_balancers
 from lxdnode.node.networks.external import moves
 from lxdnode.node.networks.external.backend_health import ONLINE, UNKNOWN, of_instances, worst
-from lxdnode.node.networks.external.records import LOAD_BALANCERS, LoadBalancer, find_service, holding_of
 from lxdnode.node.networks.external.status import location_of
 from lxdnode.node.networks.external.translator import endpoint_of
+from lxdnode.node.records.external_addresses import LOAD_BALANCERS, LoadBalancer, find_service, holding_of
 from lxdnode.node.store.tables import Tx, View
 
 blueprint = ApiBlueprint("network_load_balancers", __name__)

@@ -30,10 +30,10 @@ from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import Invalid, NotFound, not_found
 from lxdnode.node.networks import allocations, used_by
 from lxdnode.node.networks import db as network_db
-from lxdnode.node.networks.records import NETWORKS, OVERLAY, find_network, network_project
-from lxdnode.node.networks.records import Network as Record
 from lxdnode.node.projects import restrictions
-from lxdnode.node.projects.records import (
+from lxdnode.node.records.networks import NETWORKS, OVERLAY, find_network, network_project
+from lxdnode.node.records.networks import Network as Record
+from lxdnode.node.records.projects import (
     NETWORKS_FEATURE,
     get_project,
     instance_url,

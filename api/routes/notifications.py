@@ -19,7 +19,7 @@ from lxdnode.node.errors import Forbidden
 from lxdnode.node.members.db import name_of
 from lxdnode.node.notifications import channels, quorum
 from lxdnode.node.notifications.notifier import REPORT_PATH, Observation
-from lxdnode.node.notifications.records import CHANNELS, Channel
+from lxdnode.node.records.notifications import CHANNELS, Channel
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.timeutil import to_datetime
 

@@ -29,23 +29,23 @@ from lxdnode.node.auth.grants import Entitlement, Grants
 from lxdnode.node.errors import Invalid, NotFound, not_found
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.config.instance_keys import PLACEMENT_GROUP
 from lxdnode.node.instances.placement import placement
-from lxdnode.node.instances.records import INSTANCES, expand, expanded_value
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.offsite_backups import browse, catalog, coverage, restore_test
 from lxdnode.node.offsite_backups.catalog import Found
 from lxdnode.node.offsite_backups.coverage import Coverage, Subject
 from lxdnode.node.offsite_backups.jobs import PROGRESS, check_not_paused
-from lxdnode.node.offsite_backups.records import TARGETS, VolumeRef, is_paused, stored_id
 from lxdnode.node.offsite_backups.restore_files import normalized
 from lxdnode.node.offsite_backups.restore_plan import RestoreOptions
 from lxdnode.node.operations.operations import Operation, Run
 from lxdnode.node.operations.visibility import visible_error
 from lxdnode.node.projects import restrictions
-from lxdnode.node.projects.records import IMAGES_FEATURE, VOLUMES_FEATURE, get_project, project_names
+from lxdnode.node.records.instance_keys import PLACEMENT_GROUP
+from lxdnode.node.records.instances import INSTANCES, expand, expanded_value
+from lxdnode.node.records.offsite_backups import TARGETS, VolumeRef, is_paused, stored_id
+from lxdnode.node.records.projects import IMAGES_FEATURE, VOLUMES_FEATURE, get_project, project_names
+from lxdnode.node.records.storage import POOLS
 from lxdnode.node.storage import disks, volumes_db
-from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 from lxdnode.node.timeutil import optional_datetime, to_datetime
 from lxdnode.node.trio_util import Sliced

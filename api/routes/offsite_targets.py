@@ -20,8 +20,8 @@ from lxdnode.drivers.config import without_empty
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.offsite_backups import disaster, targets
 from lxdnode.node.offsite_backups.maintenance import PROBE_URL
-from lxdnode.node.offsite_backups.records import TARGETS, Secret, Target
 from lxdnode.node.operations.operations import Run
+from lxdnode.node.records.offsite_backups import TARGETS, Secret, Target
 from lxdnode.node.store.tables import View
 from lxdnode.node.timeutil import optional_datetime
 

@@ -15,8 +15,8 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.auth import logins, oidc_sessions
 from lxdnode.node.auth.oidc_provider import Provider
 from lxdnode.node.auth.oidc_sessions import Authorization
-from lxdnode.node.auth.records import Login
 from lxdnode.node.errors import Forbidden, Invalid
+from lxdnode.node.records.auth import Login
 
 blueprint = ApiBlueprint("oidc", __name__, needs_project=False)
 

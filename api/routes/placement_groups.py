@@ -13,11 +13,11 @@ from lxdnode.api.types.placement_groups import (
     PlacementGroupPut,
     PlacementGroupsPost,
 )
-from lxdnode.node.instances import records
 from lxdnode.node.instances.placement import placement_groups
 from lxdnode.node.instances.placement.placement_groups import EXTENSION
-from lxdnode.node.instances.records import PLACEMENT_GROUPS
-from lxdnode.node.store.lifecycle_events import url
+from lxdnode.node.records import instances as records
+from lxdnode.node.records.instances import PLACEMENT_GROUPS
+from lxdnode.node.records.lifecycle_events import url
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.trio_util import Sliced
 

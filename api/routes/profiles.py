@@ -15,11 +15,11 @@ from lxdnode.api.types.profiles import Profile, ProfilePost, ProfilePut, Profile
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import NotFound, Unavailable, error_context
 from lxdnode.node.instances.config import cloud_init
-from lxdnode.node.networks.records import is_on_overlay
 from lxdnode.node.profiles import db as profile_db
-from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.profiles.records import Profile as Record
-from lxdnode.node.projects.records import PROFILES_FEATURE, instance_url, profile_url
+from lxdnode.node.records.networks import is_on_overlay
+from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.profiles import Profile as Record
+from lxdnode.node.records.projects import PROFILES_FEATURE, instance_url, profile_url
 from lxdnode.node.store.tables import Tx, View
 
 blueprint = ApiBlueprint("profiles", __name__)

@@ -19,13 +19,13 @@ from lxdnode.drivers.cpu_work import compute
 from lxdnode.node import budgets
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import logs
-from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.projects import db as project_db
 from lxdnode.node.projects import limits, network_restrictions, record_budget
-from lxdnode.node.projects.records import Project as Record
-from lxdnode.node.projects.records import get_project, project_names
+from lxdnode.node.records.instances import INSTANCES
+from lxdnode.node.records.projects import Project as Record
+from lxdnode.node.records.projects import get_project, project_names
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 
 blueprint = ApiBlueprint("projects", __name__, needs_project=False)

@@ -8,8 +8,9 @@ from lxdnode.api.responses import empty, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.registries import Registry, RegistryPut
 from lxdnode.drivers.oci.reference import registry_name
-from lxdnode.node.images import records, registries
-from lxdnode.node.store.lifecycle_events import url
+from lxdnode.node.images import registries
+from lxdnode.node.records import images as records
+from lxdnode.node.records.lifecycle_events import url
 
 blueprint = ApiBlueprint("registries", __name__)
 

@@ -10,8 +10,8 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.errors import Invalid
-from lxdnode.node.images.records import Remote
 from lxdnode.node.images.remotes.offered import OfferedImage
+from lxdnode.node.records.images import Remote
 
 blueprint = ApiBlueprint("remote_images", __name__)
 

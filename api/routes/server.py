@@ -20,7 +20,7 @@ from lxdnode.drivers.hardware.free_devices import FreeDevices
 from lxdnode.drivers.hardware.types import Inventory
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.node.auth.trust import check_still_trusted
-from lxdnode.node.networks.records import find_network
+from lxdnode.node.records.networks import find_network
 from lxdnode.node.server.environment import addresses_of, environment
 from lxdnode.node.settings.keys import HEALING_THRESHOLD, PASSWORD, render
 from lxdnode.node.settings.settings import effective

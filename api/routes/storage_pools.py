@@ -15,10 +15,10 @@ from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import NotFound
 from lxdnode.node.failover import copies
 from lxdnode.node.projects import limits, restrictions, trash
-from lxdnode.node.projects.records import find_project, profile_url
+from lxdnode.node.records.projects import find_project, profile_url
+from lxdnode.node.records.storage import POOLS, custom_volume_url
+from lxdnode.node.records.storage import Pool as Record
 from lxdnode.node.storage import pools_db, volumes_db
-from lxdnode.node.storage.records import POOLS, custom_volume_url
-from lxdnode.node.storage.records import Pool as Record
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.trio_util import take_turn
 

@@ -35,16 +35,16 @@ from lxdnode.node.exports import importer
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances.config import vm_disks
 from lxdnode.node.instances.placement import placement
-from lxdnode.node.instances.records import INSTANCES, expand
 from lxdnode.node.instances.volumes.volume_layout import root_size
 from lxdnode.node.members.db import is_clustered, name_of
-from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects import restrictions
-from lxdnode.node.projects.records import IMAGES_FEATURE, VOLUMES_FEATURE, get_project, with_project
+from lxdnode.node.records.instances import INSTANCES, expand
+from lxdnode.node.records.members import STANDALONE
+from lxdnode.node.records.projects import IMAGES_FEATURE, VOLUMES_FEATURE, get_project, with_project
+from lxdnode.node.records.storage import POOLS, VOLUMES, Pool, to_driver_volume, volume_prefix
+from lxdnode.node.records.storage import Volume as Record
 from lxdnode.node.storage import backup_db, snapshots_db, volumes_db
-from lxdnode.node.storage.records import POOLS, VOLUMES, Pool, to_driver_volume, volume_prefix
-from lxdnode.node.storage.records import Volume as Record
 from lxdnode.node.storage.volume_copies import CopySource, CopyTarget
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 from lxdnode.node.timeutil import ZERO_TIME, to_datetime

@@ -14,12 +14,12 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.trash import TrashEntry, TrashEntryFull, TrashEntryPost
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.instances.lifecycle import undelete
-from lxdnode.node.instances.records import Status
 from lxdnode.node.members.db import name_of
-from lxdnode.node.members.records import settings_of
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects import trash
-from lxdnode.node.projects.records import project_names
+from lxdnode.node.records.instances import Status
+from lxdnode.node.records.members import settings_of
+from lxdnode.node.records.projects import project_names
 from lxdnode.node.store.tables import Tx, View, in_batches
 from lxdnode.node.timeutil import to_datetime
 from lxdnode.node.trio_util import Sliced

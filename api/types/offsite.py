@@ -7,8 +7,8 @@ import msgspec
 
 from lxdnode.node.offsite_backups.catalog import Condition
 from lxdnode.node.offsite_backups.coverage import State
-from lxdnode.node.offsite_backups.records import Kind
 from lxdnode.node.offsite_backups.restore_plan import RestoreChange
+from lxdnode.node.records.offsite_backups import Kind
 
 
 class BackupTargetPatch(msgspec.Struct):

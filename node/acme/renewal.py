@@ -13,16 +13,16 @@ from joserfc.jwk import ECKey
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.acme import lego
-from lxdnode.node.acme.records import ACME_ACCOUNTS, ACME_CERTIFICATES, CURRENT, Account, DomainCertificate
 from lxdnode.node.acme.responder import Responder
 from lxdnode.node.errors import NodeError, error_message
 from lxdnode.node.http.proxies import Proxies
 from lxdnode.node.members.db import name_of
+from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.acme import ACME_ACCOUNTS, ACME_CERTIFICATES, CURRENT, Account, DomainCertificate
+from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.settings import acme as acme_settings
 from lxdnode.node.settings.acme import AcmeSettings
-from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.state import Node
-from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tasks import Task
 from lxdnode.node.tls.keypair import KeyPair

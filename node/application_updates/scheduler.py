@@ -11,7 +11,8 @@ from lxdnode.drivers.oci.config import is_application
 from lxdnode.drivers.storage import snapshot_keys
 from lxdnode.node.application_updates.updater import UpdateFailed, Updater, UpdateRequest
 from lxdnode.node.errors import NodeError, error_message
-from lxdnode.node.instances.records import (
+from lxdnode.node.reconcile.schedules import CLOCK_ERROR, Job, JobScheduler
+from lxdnode.node.records.instances import (
     INSTANCES,
     RUNNING,
     UPDATES,
@@ -21,8 +22,7 @@ from lxdnode.node.instances.records import (
     expand,
     expanded_value,
 )
-from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.reconcile.schedules import CLOCK_ERROR, Job, JobScheduler
+from lxdnode.node.records.profiles import PROFILES
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.trio_util import Sliced

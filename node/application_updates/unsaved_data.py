@@ -6,7 +6,7 @@ from pathlib import Path, PurePosixPath
 from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.oci import mount_paths
-from lxdnode.node.instances.records import Devices
+from lxdnode.node.records.instances import Devices
 
 _MAX_DIRECTORIES = 10_000
 """A tree with more directories counts as data."""

@@ -32,7 +32,6 @@ from lxdnode.node.instances.intents import IMAGE_UPDATES, UpdateIntent
 from lxdnode.node.instances.lifecycle import creation
 from lxdnode.node.instances.lifecycle.autostart import shutdown_timeout
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import INSTANCES, STOPPED, UNHEALTHY, UPDATES, Expanded, UpdateState, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.volumes.source import ImageSource
 from lxdnode.node.local_state import log_recovery_errors
@@ -40,12 +39,13 @@ from lxdnode.node.locks import Action
 from lxdnode.node.operations import cancellation
 from lxdnode.node.operations.turns import waiting_for_guest
 from lxdnode.node.projects import restrictions
-from lxdnode.node.projects.records import IMAGES_FEATURE, VOLUMES_FEATURE, effective_project, get_project
+from lxdnode.node.records.instances import INSTANCES, STOPPED, UNHEALTHY, UPDATES, Expanded, UpdateState, expand
+from lxdnode.node.records.lifecycle_events import url
+from lxdnode.node.records.projects import IMAGES_FEATURE, VOLUMES_FEATURE, effective_project, get_project
 from lxdnode.node.snapshots.manager import Snapshots
 from lxdnode.node.state import Node
 from lxdnode.node.storage import disks
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.store.lifecycle_events import url
 from lxdnode.node.store.tables import Tx, View
 
 DIGEST = "image.oci.digest"

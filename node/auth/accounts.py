@@ -26,8 +26,8 @@ from lxdnode.node.auth import logins
 from lxdnode.node.auth.grants import Entitlement, Grants
 from lxdnode.node.auth.groups import grants_of
 from lxdnode.node.auth.identity import Caller, IdentityKind
-from lxdnode.node.auth.records import CREDENTIALS, IDENTITIES, PASSWORD, Credentials, IdentityRecord, Invitation
 from lxdnode.node.errors import AlreadyExists, Invalid
+from lxdnode.node.records.auth import CREDENTIALS, IDENTITIES, PASSWORD, Credentials, IdentityRecord, Invitation
 from lxdnode.node.settings.keys import SECOND_FACTOR
 from lxdnode.node.settings.settings import value_of
 from lxdnode.node.store.tables import Tx, View

@@ -14,9 +14,9 @@ from lxdnode.node.auth import trust
 from lxdnode.node.auth.grants import NO_ACCESS, Entitlement
 from lxdnode.node.auth.identity import Identity
 from lxdnode.node.errors import Forbidden
-from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS, Instance, expanded_value
-from lxdnode.node.profiles.records import PROFILES, Profile
-from lxdnode.node.projects.records import VOLUMES_FEATURE, effective_project
+from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, Instance, expanded_value
+from lxdnode.node.records.profiles import PROFILES, Profile
+from lxdnode.node.records.projects import VOLUMES_FEATURE, effective_project
 from lxdnode.node.store.tables import Tx, View
 
 _ROLLBACK = "updates.rollback_volumes"

@@ -14,9 +14,9 @@ from lxdnode.node.auth import directory, entities, entitlements, groups, trust
 from lxdnode.node.auth.entities import Entity
 from lxdnode.node.auth.entitlements import ADMIN_ROLE, INSTANCE, PROJECT, SERVER
 from lxdnode.node.auth.grants import Entitlement, Grants
-from lxdnode.node.auth.records import GROUPS, PROVIDER_GROUPS, Group, GroupPermission, IdentityRecord, ProviderGroup
 from lxdnode.node.errors import Invalid, NotFound
-from lxdnode.node.projects.records import project_setting
+from lxdnode.node.records.auth import GROUPS, PROVIDER_GROUPS, Group, GroupPermission, IdentityRecord, ProviderGroup
+from lxdnode.node.records.projects import project_setting
 from lxdnode.node.settings.oidc import GROUPS_CLAIM
 from lxdnode.node.settings.settings import value_of
 from lxdnode.node.store.tables import Tx, View

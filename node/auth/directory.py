@@ -11,9 +11,9 @@ import msgspec
 
 from lxdnode.node.auth.identities import display_name, is_email_trusted
 from lxdnode.node.auth.identity import Identity, IdentityKind
-from lxdnode.node.auth.records import IDENTITIES, OIDC, PASSWORD, TLS, IdentityRecord
-from lxdnode.node.certificates.records import CERTIFICATES, TOKENS, Certificate, Token
 from lxdnode.node.errors import Invalid, not_found
+from lxdnode.node.records.auth import IDENTITIES, OIDC, PASSWORD, TLS, IdentityRecord
+from lxdnode.node.records.certificates import CERTIFICATES, TOKENS, Certificate, Token
 from lxdnode.node.store.tables import Tx, View
 
 METHODS = {OIDC: IdentityKind.OIDC, PASSWORD: IdentityKind.PASSWORD, TLS: IdentityKind.CERTIFICATE}

@@ -6,10 +6,10 @@ from typing import NamedTuple
 from urllib.parse import quote, unquote
 
 from lxdnode.node.auth.entitlements import ENTITLEMENTS, INSTANCE, PROJECT, SERVER
-from lxdnode.node.auth.records import GroupPermission
 from lxdnode.node.errors import Invalid
-from lxdnode.node.instances.records import INSTANCES
-from lxdnode.node.projects.records import names_of_ids, project_id, project_names, project_not_found
+from lxdnode.node.records.auth import GroupPermission
+from lxdnode.node.records.instances import INSTANCES
+from lxdnode.node.records.projects import names_of_ids, project_id, project_names, project_not_found
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 
 _URL = re.compile(r"/1\.0(?:/projects/([^/?]+)|/instances/([^/?]+)(?:\?project=([^&]+))?)?")

@@ -6,9 +6,9 @@ from lxdnode.node.auth import directory, entitlements, groups, trust
 from lxdnode.node.auth.entities import Entity, check_entitlement, entity_of
 from lxdnode.node.auth.grants import ADMIN, Entitlement, Grants
 from lxdnode.node.auth.identity import Identity
-from lxdnode.node.auth.records import PASSWORD, PROVIDER_GROUPS, IdentityRecord
-from lxdnode.node.instances.records import INSTANCES
-from lxdnode.node.projects.records import names_of_ids
+from lxdnode.node.records.auth import PASSWORD, PROVIDER_GROUPS, IdentityRecord
+from lxdnode.node.records.instances import INSTANCES
+from lxdnode.node.records.projects import names_of_ids
 from lxdnode.node.store.tables import View
 
 

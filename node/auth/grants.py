@@ -8,8 +8,8 @@ from functools import cached_property
 from typing import NamedTuple
 from urllib.parse import unquote
 
-from lxdnode.node.instances.records import INSTANCES
-from lxdnode.node.projects.records import project_of_url
+from lxdnode.node.records.instances import INSTANCES
+from lxdnode.node.records.projects import project_of_url
 from lxdnode.node.store.tables import View
 
 

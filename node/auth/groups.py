@@ -13,10 +13,10 @@ import msgspec
 from lxdnode.node.auth.entities import entity_of
 from lxdnode.node.auth.entitlements import ADMIN_ROLE, ENTITLEMENTS
 from lxdnode.node.auth.grants import ADMIN, NOTHING, Entitlements, Grants, InstanceGrant
-from lxdnode.node.auth.records import GROUPS, PROVIDER_GROUPS, Group, GroupPermission, IdentityRecord, ProviderGroup
 from lxdnode.node.errors import AlreadyExists, Invalid, not_found
-from lxdnode.node.instances.records import INSTANCES
-from lxdnode.node.projects.records import PROJECTS
+from lxdnode.node.records.auth import GROUPS, PROVIDER_GROUPS, Group, GroupPermission, IdentityRecord, ProviderGroup
+from lxdnode.node.records.instances import INSTANCES
+from lxdnode.node.records.projects import PROJECTS
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.fsm.state import State
 

@@ -7,11 +7,11 @@ import msgspec
 
 from lxdnode.drivers.config import is_true
 from lxdnode.node.auth.identity import IdentityKind
-from lxdnode.node.auth.records import IDENTITIES, OIDC, IdentityRecord
 from lxdnode.node.errors import Forbidden
+from lxdnode.node.records.auth import IDENTITIES, OIDC, IdentityRecord
+from lxdnode.node.records.lifecycle_events import attributed_to
 from lxdnode.node.settings.oidc import TRUST_EMAIL
 from lxdnode.node.settings.settings import value_of
-from lxdnode.node.store.lifecycle_events import attributed_to
 from lxdnode.node.store.tables import Tx, View
 
 

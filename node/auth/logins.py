@@ -15,9 +15,9 @@ import msgspec
 import trio
 
 from lxdnode.node.auth.identity import Caller, IdentityKind
-from lxdnode.node.auth.records import CREDENTIALS, LOGINS, Login
 from lxdnode.node.errors import Forbidden, Invalid, NotFound
-from lxdnode.node.store import lifecycle_events
+from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.auth import CREDENTIALS, LOGINS, Login
 from lxdnode.node.store.tables import Tx, View
 
 LINK_LIFETIME = 3600.0

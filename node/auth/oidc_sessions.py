@@ -23,8 +23,8 @@ from cryptography.fernet import Fernet
 
 from lxdnode.node.auth import identities, logins
 from lxdnode.node.auth.oidc_provider import Provider, Tokens
-from lxdnode.node.auth.records import IDENTITIES, LOGINS, OIDC, RENEWAL, IdentityRecord, Login
 from lxdnode.node.errors import Forbidden
+from lxdnode.node.records.auth import IDENTITIES, LOGINS, OIDC, RENEWAL, IdentityRecord, Login
 from lxdnode.node.settings import oidc as oidc_settings
 from lxdnode.node.settings.keys import LOGIN_EXPIRY
 from lxdnode.node.settings.settings import value_of

@@ -12,11 +12,11 @@ import trio
 from lxdnode.node.auth import accounts, logins, throttle, trust
 from lxdnode.node.auth.entitlements import ENTITLEMENTS, SERVER
 from lxdnode.node.auth.identity import Identity
-from lxdnode.node.auth.records import CREDENTIALS, IDENTITIES, PASSWORD, Credentials, IdentityRecord, Login
 from lxdnode.node.errors import Forbidden
+from lxdnode.node.records.auth import CREDENTIALS, IDENTITIES, PASSWORD, Credentials, IdentityRecord, Login
+from lxdnode.node.records.lifecycle_events import attributed_to
 from lxdnode.node.settings.keys import LOGIN_EXPIRY
 from lxdnode.node.settings.settings import value_of
-from lxdnode.node.store.lifecycle_events import attributed_to
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx, View
 

@@ -28,13 +28,13 @@ from lxdnode.node.auth.identities import display_name
 from lxdnode.node.auth.identity import Caller, Identity, IdentityKind, Peer
 from lxdnode.node.auth.logins import BrowserLogins, id_of, is_local, unexpired
 from lxdnode.node.auth.oidc import OidcLogins
-from lxdnode.node.auth.records import IDENTITIES, LOGINS, OIDC, PASSWORD, TLS, IdentityRecord
-from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, TABLES
 from lxdnode.node.errors import Forbidden, NodeError, Unavailable
 from lxdnode.node.http import client as http_client
 from lxdnode.node.http.proxies import Proxies
-from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.projects.records import names_of_ids, project_names
+from lxdnode.node.records.auth import IDENTITIES, LOGINS, OIDC, PASSWORD, TLS, IdentityRecord
+from lxdnode.node.records.certificates import CERTIFICATES, METRICS_CERTIFICATES, TABLES
+from lxdnode.node.records.members import MEMBERS
+from lxdnode.node.records.projects import names_of_ids, project_names
 from lxdnode.node.settings import candid as rules
 from lxdnode.node.settings.keys import METRICS_AUTHENTICATION, ORIGIN, SERVER_KEYS, TRUST_CA
 from lxdnode.node.settings.oidc import CONNECTION_GRACE, ISSUER

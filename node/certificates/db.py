@@ -9,10 +9,10 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from lxdnode.node.auth.records import IDENTITIES, TLS, IdentityRecord
-from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, TABLES, Certificate
 from lxdnode.node.errors import AlreadyExists, Invalid, not_found
-from lxdnode.node.projects.records import get_project, project_id
+from lxdnode.node.records.auth import IDENTITIES, TLS, IdentityRecord
+from lxdnode.node.records.certificates import CERTIFICATES, METRICS_CERTIFICATES, TABLES, Certificate
+from lxdnode.node.records.projects import get_project, project_id
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.fingerprint import fingerprint_of
 

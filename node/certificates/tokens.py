@@ -16,15 +16,15 @@ from lxdnode.drivers.errors import with_remedy
 from lxdnode.node.auth import accounts, logins
 from lxdnode.node.auth.grants import ADMIN, Entitlement, Grants
 from lxdnode.node.auth.identity import Identity, IdentityKind
-from lxdnode.node.auth.records import CREDENTIALS, GROUPS, IDENTITIES, LOGINS
 from lxdnode.node.auth.trust import is_revoked
-from lxdnode.node.certificates.records import JOIN_TOKENS, TOKEN_TABLES, TOKENS, Token
 from lxdnode.node.errors import AlreadyExists, Forbidden, not_found
 from lxdnode.node.members import db as member_db
-from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.operations.operations import RUNNING, STATUSES
-from lxdnode.node.settings.records import SETTINGS
-from lxdnode.node.store import lifecycle_events
+from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.auth import CREDENTIALS, GROUPS, IDENTITIES, LOGINS
+from lxdnode.node.records.certificates import JOIN_TOKENS, TOKEN_TABLES, TOKENS, Token
+from lxdnode.node.records.members import STANDALONE
+from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.store.tables import Table, Tx, View
 from lxdnode.node.timeutil import to_datetime
 

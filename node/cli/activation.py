@@ -45,11 +45,11 @@ def _reason_to_start(directory: Path) -> str:
 def _pending_work(view: View, member: int) -> str:
     # Slow to import, and no other command needs them.
     from lxdnode.node.instances.lifecycle.autostart import should_autostart
-    from lxdnode.node.instances.records import INSTANCES, expand
     from lxdnode.node.members.db import is_clustered
+    from lxdnode.node.records.instances import INSTANCES, expand
+    from lxdnode.node.records.storage import POOLS, VOLUMES
     from lxdnode.node.settings.keys import ADDRESS, METRICS_ADDRESS
     from lxdnode.node.settings.settings import value_of
-    from lxdnode.node.storage.records import POOLS, VOLUMES
 
     if is_clustered(view):
         return "is a cluster member"

@@ -8,7 +8,7 @@ from cryptography import x509
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.members.db import find_member, pins
 from lxdnode.node.members.join_request import JoinPayload
-from lxdnode.node.members.records import Member
+from lxdnode.node.records.members import Member
 from lxdnode.node.store.tables import View
 
 

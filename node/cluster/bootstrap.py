@@ -4,9 +4,9 @@ import uuid
 from collections.abc import Mapping
 
 from lxdnode.node.members import db as member_db
-from lxdnode.node.members.records import Member
 from lxdnode.node.profiles import db as profile_db
-from lxdnode.node.profiles.records import DEFAULT, Profile
+from lxdnode.node.records.members import Member
+from lxdnode.node.records.profiles import DEFAULT, Profile
 from lxdnode.node.settings.db import change
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls.keypair import KeyPair

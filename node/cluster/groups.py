@@ -7,13 +7,13 @@ import msgspec
 from lxdnode.drivers.config import split_list, without_empty
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, not_found
-from lxdnode.node.instances.config.instance_keys import CLUSTER_GROUP
-from lxdnode.node.instances.records import STATUS
 from lxdnode.node.members import db as member_db
-from lxdnode.node.members.records import CLUSTER_GROUPS, DEFAULT_GROUP, ClusterGroup, Member, settings_of
 from lxdnode.node.projects import restrictions
-from lxdnode.node.projects.records import PROJECTS, Project
-from lxdnode.node.store import lifecycle_events
+from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.instance_keys import CLUSTER_GROUP
+from lxdnode.node.records.instances import STATUS
+from lxdnode.node.records.members import CLUSTER_GROUPS, DEFAULT_GROUP, ClusterGroup, Member, settings_of
+from lxdnode.node.records.projects import PROJECTS, Project
 from lxdnode.node.store.tables import Tx, View
 
 _UNEDITED_DEFAULT = ClusterGroup(description="Default cluster group")

@@ -11,9 +11,9 @@ from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.keys import MEMBER_KEYS
 from lxdnode.node.members.members import DATABASE, DATABASE_ROLES
-from lxdnode.node.members.records import DEFAULT_DOMAIN, WITNESS, Member, MemberSettings, settings_of
-from lxdnode.node.networks.records import NETWORKS
-from lxdnode.node.storage.records import POOLS
+from lxdnode.node.records.members import DEFAULT_DOMAIN, WITNESS, Member, MemberSettings, settings_of
+from lxdnode.node.records.networks import NETWORKS
+from lxdnode.node.records.storage import POOLS
 from lxdnode.node.store.tables import Tx, View
 
 

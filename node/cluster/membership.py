@@ -27,8 +27,8 @@ from lxdnode.node.errors import Invalid, NodeError, NotFound, Unavailable
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.join_request import JoinPayload
 from lxdnode.node.members.peers import RevocableStream
-from lxdnode.node.members.records import WITNESS, Member, MemberSettings
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.records.members import WITNESS, Member, MemberSettings
 from lxdnode.node.server.configuration import Configuration
 from lxdnode.node.server.tls_endpoints import Endpoints
 from lxdnode.node.settings.db import advertised_address, change

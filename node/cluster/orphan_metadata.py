@@ -29,11 +29,11 @@ from lxdnode.node.exports import format as backup_format
 from lxdnode.node.exports.format import BackupConfig, BackupInstance, BackupVolume
 from lxdnode.node.exports.import_policy import privileged_settings, privileged_settings_of_instance
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.instances.records import INSTANCES, expand
-from lxdnode.node.projects.records import split_qualified
+from lxdnode.node.records.instances import INSTANCES, expand
+from lxdnode.node.records.projects import split_qualified
+from lxdnode.node.records.storage import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot, to_driver_volume
+from lxdnode.node.records.storage import Volume as Custom
 from lxdnode.node.storage import recovery_files, volume_backup_format, volumes_db
-from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot, to_driver_volume
-from lxdnode.node.storage.records import Volume as Custom
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 from lxdnode.raft import recovery
 from lxdnode.raft.storage.framing import CorruptionError

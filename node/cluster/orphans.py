@@ -30,22 +30,22 @@ from lxdnode.node.exports.format import BackupInstance
 from lxdnode.node.failover import copies
 from lxdnode.node.failover.db import MARKER
 from lxdnode.node.failover.leftovers import true_orphans
-from lxdnode.node.failover.records import DIVERGED, Divergence, VolumeRef
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import failover_policy, snapshot_db
 from lxdnode.node.instances import name_reservations as instance_name_reservations
-from lxdnode.node.instances.config.instance_keys import FAILOVER
 from lxdnode.node.instances.config.validation import find_profiles_for_create, profile_ids
 from lxdnode.node.instances.config.volatile import UUID
 from lxdnode.node.instances.intents import is_receiving
-from lxdnode.node.instances.records import INSTANCES, KIND, Devices, apply_profiles, find_qualified
 from lxdnode.node.members.db import name_of
 from lxdnode.node.projects import trash
-from lxdnode.node.projects.records import find_project, project_names, split_qualified
+from lxdnode.node.records.failover import DIVERGED, Divergence, VolumeRef
+from lxdnode.node.records.instance_keys import FAILOVER
+from lxdnode.node.records.instances import INSTANCES, KIND, Devices, apply_profiles, find_qualified
+from lxdnode.node.records.projects import find_project, project_names, split_qualified
+from lxdnode.node.records.storage import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot
+from lxdnode.node.records.storage import Volume as Custom
 from lxdnode.node.state import Node
 from lxdnode.node.storage import name_reservations, volumes_db
-from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot
-from lxdnode.node.storage.records import Volume as Custom
 from lxdnode.node.storage.snapshots_db import check_name_available
 from lxdnode.node.store.tables import Tx, View
 

@@ -22,17 +22,17 @@ from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, Precond
 from lxdnode.node.exports import signing
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances.addresses import ports
-from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.members import db as member_db
-from lxdnode.node.members.records import MEMBERS, Member
-from lxdnode.node.networks.records import FORWARDS, NETWORKS
 from lxdnode.node.projects import trash
-from lxdnode.node.projects.records import qualify
+from lxdnode.node.records.instances import INSTANCES
+from lxdnode.node.records.members import MEMBERS, Member
+from lxdnode.node.records.networks import FORWARDS, NETWORKS
+from lxdnode.node.records.projects import qualify
+from lxdnode.node.records.schema_version import check_not_too_old
+from lxdnode.node.records.storage import POOLS, VOLUMES
 from lxdnode.node.state import Node
-from lxdnode.node.storage.records import POOLS, VOLUMES
-from lxdnode.node.store.schema_version import check_not_too_old
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft import recovery
 from lxdnode.raft.fsm.state import State

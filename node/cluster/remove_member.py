@@ -20,16 +20,16 @@ from lxdnode.node.http.connection import request
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.local_state import StateKind
 from lxdnode.node.members import db as member_db
-from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.networks.external import moves as address_moves
-from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.projects import trash
+from lxdnode.node.records.instances import INSTANCES
+from lxdnode.node.records.members import MEMBERS, Member
+from lxdnode.node.records.networks import NETWORKS
+from lxdnode.node.records.storage import POOLS, VOLUME_SNAPSHOTS, VOLUMES
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
-from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES
 from lxdnode.node.store.tables import Tx, View, in_batches
 from lxdnode.node.tls import keypair
 from lxdnode.node.tls.keypair import KeyPair

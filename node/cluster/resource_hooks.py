@@ -10,16 +10,16 @@ from lxdnode.node.images.images import Images
 from lxdnode.node.instance_manager import InstanceManager
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.members import db as member_db
-from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.projects import trash
-from lxdnode.node.projects.records import project_names
+from lxdnode.node.records.instances import INSTANCES
+from lxdnode.node.records.members import MEMBERS
+from lxdnode.node.records.projects import project_names
+from lxdnode.node.records.storage import NOUN, POOLS, VOLUME_SNAPSHOTS, VOLUMES, Pool
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.records import NOUN, POOLS, VOLUME_SNAPSHOTS, VOLUMES, Pool
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 from lxdnode.raft.node import RaftNode
 

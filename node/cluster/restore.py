@@ -8,7 +8,17 @@ import psutil
 import trio
 
 from lxdnode.node.auth import directory, logins
-from lxdnode.node.auth.records import (
+from lxdnode.node.cluster.resource_hooks import ResourceManagers, drop_in_progress
+from lxdnode.node.cluster.restore_pools import RestoredPools
+from lxdnode.node.cluster_resources.db import required_for_join
+from lxdnode.node.errors import Invalid
+from lxdnode.node.failover import db as failover_db
+from lxdnode.node.images import db as image_db
+from lxdnode.node.images.files import files_of
+from lxdnode.node.members import db as member_db
+from lxdnode.node.networks.external import db as external_db
+from lxdnode.node.projects import trash
+from lxdnode.node.records.auth import (
     CREDENTIALS,
     GROUPS,
     IDENTITIES,
@@ -17,20 +27,11 @@ from lxdnode.node.auth.records import (
     IdentityRecord,
     ProviderGroup,
 )
-from lxdnode.node.certificates.records import TABLES as CERTIFICATE_TABLES
-from lxdnode.node.certificates.records import TOKEN_TABLES
-from lxdnode.node.cluster.resource_hooks import ResourceManagers, drop_in_progress
-from lxdnode.node.cluster.restore_pools import RestoredPools
-from lxdnode.node.cluster_resources.db import required_for_join
-from lxdnode.node.cluster_resources.records import MemberState
-from lxdnode.node.errors import Invalid
-from lxdnode.node.failover import db as failover_db
-from lxdnode.node.failover.records import DIVERGED, REPLICAS
-from lxdnode.node.images import db as image_db
-from lxdnode.node.images.files import files_of
-from lxdnode.node.instances.records import INSTANCES
-from lxdnode.node.members import db as member_db
-from lxdnode.node.members.records import (
+from lxdnode.node.records.certificates import TABLES as CERTIFICATE_TABLES
+from lxdnode.node.records.certificates import TOKEN_TABLES
+from lxdnode.node.records.failover import DIVERGED, REPLICAS
+from lxdnode.node.records.instances import INSTANCES
+from lxdnode.node.records.members import (
     CLUSTER_GROUPS,
     DEFAULT_GROUP,
     KIND,
@@ -40,9 +41,10 @@ from lxdnode.node.members.records import (
     MemberSettings,
     is_witness,
 )
-from lxdnode.node.networks.external import db as external_db
-from lxdnode.node.networks.records import NETWORKS, NOUN
-from lxdnode.node.projects import trash
+from lxdnode.node.records.networks import NETWORKS, NOUN
+from lxdnode.node.records.per_member import MemberState
+from lxdnode.node.records.settings import CLUSTER, CLUSTER_EXTRA, SECRET_GROUP, SETTINGS, Setting, member_group
+from lxdnode.node.records.storage import VOLUMES
 from lxdnode.node.settings import candid, oidc
 from lxdnode.node.settings.db import advertised_address
 from lxdnode.node.settings.keys import (
@@ -56,10 +58,8 @@ from lxdnode.node.settings.keys import (
     SECOND_FACTOR,
     TRUST_CA,
 )
-from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SECRET_GROUP, SETTINGS, Setting, member_group
 from lxdnode.node.settings.settings import effective
 from lxdnode.node.state import Node
-from lxdnode.node.storage.records import VOLUMES
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.recovery import Contents
 

@@ -17,17 +17,15 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import base, registry
 from lxdnode.drivers.storage.base import Driver, Kind, Volume
 from lxdnode.node.cluster_resources.db import required_for_join
-from lxdnode.node.cluster_resources.records import MemberState
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS
-from lxdnode.node.members.records import is_witness
 from lxdnode.node.projects import trash
-from lxdnode.node.settings.records import SETTINGS, member_group
-from lxdnode.node.state import Node
-from lxdnode.node.storage import volumes_db
-from lxdnode.node.storage.records import (
+from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS
+from lxdnode.node.records.members import is_witness
+from lxdnode.node.records.per_member import MemberState
+from lxdnode.node.records.settings import SETTINGS, member_group
+from lxdnode.node.records.storage import (
     NOUN,
     POOLS,
     VOLUME_SNAPSHOTS,
@@ -36,6 +34,8 @@ from lxdnode.node.storage.records import (
     to_driver_snapshot,
     to_driver_volume,
 )
+from lxdnode.node.state import Node
+from lxdnode.node.storage import volumes_db
 from lxdnode.node.store.tables import Tx, View
 
 

@@ -8,10 +8,10 @@ from lxdnode.node.failover.leftovers import true_orphans
 from lxdnode.node.images.images import Images
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import daemon_version
-from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.records.members import MEMBERS
+from lxdnode.node.records.schema_version import outdated_message
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.store.schema_version import outdated_message
 from lxdnode.node.tls import keypair
 from lxdnode.raft.histogram import BOUNDS
 

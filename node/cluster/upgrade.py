@@ -2,8 +2,8 @@
 
 import structlog
 
+from lxdnode.node.records.schema_version import common_schema_version, raise_schema_version
 from lxdnode.node.state import Node
-from lxdnode.node.store.schema_version import common_schema_version, raise_schema_version
 from lxdnode.node.store.tables import View
 from lxdnode.raft.node import RaftNode
 

@@ -11,7 +11,7 @@ from lxdnode.node.cluster.remove_member import MemberRemovals
 from lxdnode.node.errors import NodeError
 from lxdnode.node.members.db import find_member
 from lxdnode.node.members.members import voter_traits
-from lxdnode.node.members.records import MEMBERS, Member, is_witness
+from lxdnode.node.records.members import MEMBERS, Member, is_witness
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.consensus import membership

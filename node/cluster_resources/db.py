@@ -10,10 +10,10 @@ from collections.abc import Callable, Collection, Mapping
 import msgspec
 
 from lxdnode.drivers.config import without_empty
-from lxdnode.node.cluster_resources.records import D, MemberState, PreviousConfig, ResourceType
 from lxdnode.node.errors import Invalid, NodeError, NotFound, Unavailable
 from lxdnode.node.members.db import check_not_witness, hosts, members, name_of
-from lxdnode.node.members.records import MEMBERS, is_witness
+from lxdnode.node.records.members import MEMBERS, is_witness
+from lxdnode.node.records.per_member import D, MemberState, PreviousConfig, ResourceType
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 
 

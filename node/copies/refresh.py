@@ -31,7 +31,6 @@ from lxdnode.node.instances import intents, snapshot_db
 from lxdnode.node.instances.config import vm_disks
 from lxdnode.node.instances.intents import REFRESHES, RefreshIntent
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS, STATUS, STOPPED, Instance, Snapshot, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.volumes.source import CopySource, ImageSource, InstanceSource, SnapshotSource
@@ -40,6 +39,7 @@ from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.projects import restrictions
+from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, STATUS, STOPPED, Instance, Snapshot, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import trust_checkpoint, validate_volume
 from lxdnode.node.storage.manager import Storage

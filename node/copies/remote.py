@@ -25,7 +25,6 @@ from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.config.validation import find_profiles_for_create
 from lxdnode.node.instances.intents import check_no_pending_shift
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import STOPPED, Snapshot, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.volumes.migration_sink import FINAL, InstanceSink
@@ -49,9 +48,10 @@ from lxdnode.node.migration_protocol.session import (
 )
 from lxdnode.node.moves.live_cutover import live_cutover
 from lxdnode.node.operations.cancellation import interruptible
+from lxdnode.node.records.instances import STOPPED, Snapshot, expand
+from lxdnode.node.records.storage import POOLS
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.records import POOLS
 from lxdnode.node.storage.transfer import temporary_clone
 from lxdnode.node.store.tables import View
 

@@ -3,11 +3,11 @@
 from collections.abc import Iterator
 
 from lxdnode.node.auth import common_roles, groups
-from lxdnode.node.auth.records import GROUPS, PROVIDER_GROUPS
 from lxdnode.node.diagnostics.findings import Context, Finding
+from lxdnode.node.records.auth import GROUPS, PROVIDER_GROUPS
+from lxdnode.node.records.lifecycle_events import url
 from lxdnode.node.settings.oidc import GROUPS_CLAIM
 from lxdnode.node.settings.settings import value_of
-from lxdnode.node.store.lifecycle_events import url
 
 
 def check_access(context: Context) -> Iterator[Finding]:

@@ -4,8 +4,8 @@ import time
 from collections.abc import Iterator
 
 from lxdnode.node.acme import lego
-from lxdnode.node.acme.records import ACME_ACCOUNTS, ACME_CERTIFICATES, CURRENT
 from lxdnode.node.diagnostics.findings import Context, Finding
+from lxdnode.node.records.acme import ACME_ACCOUNTS, ACME_CERTIFICATES, CURRENT
 from lxdnode.node.settings import acme
 
 

@@ -3,10 +3,10 @@
 from lxdnode.node.diagnostics.findings import Context, Finding, Skip
 from lxdnode.node.networks import port_addresses
 from lxdnode.node.networks.external import db
-from lxdnode.node.networks.external.records import Service, holding_of, services
 from lxdnode.node.networks.external.status import Candidates, Problem
-from lxdnode.node.notifications.records import Severity
-from lxdnode.node.offsite_backups.records import is_paused
+from lxdnode.node.records.external_addresses import Service, holding_of, services
+from lxdnode.node.records.notifications import Severity
+from lxdnode.node.records.offsite_backups import is_paused
 from lxdnode.node.store.tables import View
 from lxdnode.node.trio_util import Sliced
 

@@ -8,8 +8,8 @@ from lxdnode.drivers.restic.repository import program
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.offsite_backups import targets
 from lxdnode.node.offsite_backups.coverage import Coverage
-from lxdnode.node.offsite_backups.records import SCHEDULE, TARGETS, is_paused
 from lxdnode.node.operations.visibility import without_output
+from lxdnode.node.records.offsite_backups import SCHEDULE, TARGETS, is_paused
 from lxdnode.node.store.tables import View
 
 _STATUS = '"lxd-node backup status" shows the state of all objects'

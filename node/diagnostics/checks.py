@@ -30,7 +30,7 @@ from lxdnode.node.diagnostics import (
 )
 from lxdnode.node.diagnostics.findings import Context, Finding, Report, Skip
 from lxdnode.node.errors import error_message, is_internal_error
-from lxdnode.node.members.records import is_witness
+from lxdnode.node.records.members import is_witness
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery
 from lxdnode.raft.fsm.state import State

@@ -2,18 +2,18 @@
 
 from collections.abc import Iterator, Sequence
 
-from lxdnode.node.certificates.records import TABLES
 from lxdnode.node.cluster.health import skewed_clocks
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.failover import status as failover_status
 from lxdnode.node.instances import failover_policy
-from lxdnode.node.instances.records import INSTANCES, STOPPED, Expanded, expand
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import BLOCKED, OFFLINE, Members, daemon_version, member_status
-from lxdnode.node.members.records import settings_of
-from lxdnode.node.notifications.records import NO_QUORUM, NO_QUORUM_REMEDY, Severity
+from lxdnode.node.records.certificates import TABLES
+from lxdnode.node.records.instances import INSTANCES, STOPPED, Expanded, expand
+from lxdnode.node.records.members import settings_of
+from lxdnode.node.records.notifications import NO_QUORUM, NO_QUORUM_REMEDY, Severity
+from lxdnode.node.records.schema_version import UPGRADE_TOGETHER
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
-from lxdnode.node.store.schema_version import UPGRADE_TOGETHER
 from lxdnode.node.store.tables import View
 from lxdnode.node.tls import keypair
 from lxdnode.node.trio_util import Sliced

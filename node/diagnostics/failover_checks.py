@@ -8,11 +8,11 @@ from lxdnode.node.diagnostics.findings import Context, Finding, Skip
 from lxdnode.node.failover import copies, status
 from lxdnode.node.failover.leftovers import Located
 from lxdnode.node.failover.manager import Failover
-from lxdnode.node.failover.records import FAILING_OVER, LEASES
 from lxdnode.node.instances import failover_policy
-from lxdnode.node.instances.records import INSTANCES, expand
-from lxdnode.node.projects.records import qualify
-from lxdnode.node.store.lifecycle_events import url
+from lxdnode.node.records.failover import FAILING_OVER, LEASES
+from lxdnode.node.records.instances import INSTANCES, expand
+from lxdnode.node.records.lifecycle_events import url
+from lxdnode.node.records.projects import qualify
 
 _REMEDY = 'Fix that cause. "lxd-node failover list" shows the state of all protected instances'
 _RECENT = timedelta(days=1)

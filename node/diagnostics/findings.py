@@ -12,8 +12,8 @@ from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.networks.external.problems import LastingProblems
 from lxdnode.node.networks.overlays import Overlays
 from lxdnode.node.notifications.notifier import Notifier
-from lxdnode.node.notifications.records import Severity
 from lxdnode.node.offsite_backups.coverage import Coverages
+from lxdnode.node.records.notifications import Severity
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import View

@@ -12,7 +12,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.hardware.sysfs import number, text
 from lxdnode.drivers.linux import cgroup, idmap, lxcfs
 from lxdnode.node.diagnostics.findings import Context, Finding
-from lxdnode.node.instances.records import INSTANCES, STATUS, STOPPED
+from lxdnode.node.records.instances import INSTANCES, STATUS, STOPPED
 
 _PROGRAMS = ("nft", "dnsmasq", "bwrap", "rsync", "tar", "xz", "unsquashfs")
 """The programs that launching and copying containers need."""

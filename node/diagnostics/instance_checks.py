@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 from lxdnode.drivers.instance_exit import OUT_OF_MEMORY
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.instances import failover_policy, failures
-from lxdnode.node.instances.config.healthcheck_keys import check_of
-from lxdnode.node.instances.records import (
+from lxdnode.node.records.healthcheck_keys import check_of
+from lxdnode.node.records.instances import (
     FAILURES,
     HEALTH,
     INSTANCES,
@@ -18,10 +18,10 @@ from lxdnode.node.instances.records import (
     expand,
     update_error,
 )
-from lxdnode.node.notifications.records import Severity
-from lxdnode.node.projects.records import project_flag
+from lxdnode.node.records.lifecycle_events import url
+from lxdnode.node.records.notifications import Severity
+from lxdnode.node.records.projects import project_flag
 from lxdnode.node.state import Node
-from lxdnode.node.store.lifecycle_events import url
 from lxdnode.node.store.tables import View
 from lxdnode.node.tasks import Task
 from lxdnode.node.trio_util import Sliced

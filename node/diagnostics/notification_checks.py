@@ -2,7 +2,7 @@
 
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.notifications import channels
-from lxdnode.node.notifications.records import CHANNELS
+from lxdnode.node.records.notifications import CHANNELS
 
 
 async def check_notifications(context: Context) -> list[Finding]:

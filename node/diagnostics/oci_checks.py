@@ -9,8 +9,8 @@ from lxdnode.drivers.oci.runtime_files import find_busybox
 from lxdnode.drivers.oci.skopeo import missing_programs
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.images.db import all_images
-from lxdnode.node.instances.records import INSTANCES
-from lxdnode.node.projects.records import project_names
+from lxdnode.node.records.instances import INSTANCES
+from lxdnode.node.records.projects import project_names
 
 
 def check_applications(context: Context) -> Iterator[Finding]:

@@ -12,8 +12,8 @@ from lxdnode.drivers.network.overlay.overlay import Overlay
 from lxdnode.node.diagnostics.findings import Context, Finding, Skip
 from lxdnode.node.diagnostics.resource_checks import blockers
 from lxdnode.node.members.db import name_of
-from lxdnode.node.networks.records import ENDPOINTS, NETWORKS, OVERLAY, Network
-from lxdnode.node.projects.records import with_project
+from lxdnode.node.records.networks import ENDPOINTS, NETWORKS, OVERLAY, Network
+from lxdnode.node.records.projects import with_project
 
 _PROBE_TIMEOUT = 4.0
 """Seconds for which each packet size is tried."""

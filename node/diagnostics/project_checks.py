@@ -12,12 +12,12 @@ from lxdnode.node import budgets
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.instances import logs
 from lxdnode.node.instances.placement import placement_groups
-from lxdnode.node.instances.records import INSTANCES, PLACEMENT_GROUPS, Expanded, expand
 from lxdnode.node.projects import limits, record_budget
-from lxdnode.node.projects.records import HELD_ALLOCATIONS, PROJECTS, instance_url, project_names
-from lxdnode.node.storage.records import POOLS, VOLUMES
+from lxdnode.node.records.instances import INSTANCES, PLACEMENT_GROUPS, Expanded, expand
+from lxdnode.node.records.lifecycle_events import url
+from lxdnode.node.records.projects import HELD_ALLOCATIONS, PROJECTS, instance_url, project_names
+from lxdnode.node.records.storage import POOLS, VOLUMES
 from lxdnode.node.storage.usage_monitor import WARN_THRESHOLD
-from lxdnode.node.store.lifecycle_events import url
 from lxdnode.node.store.tables import View
 
 

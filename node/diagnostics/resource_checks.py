@@ -17,10 +17,10 @@ from lxdnode.node.diagnostics.findings import Context, Finding, Skip
 from lxdnode.node.failover.copies import suffix_of
 from lxdnode.node.failover.leftovers import true_orphans
 from lxdnode.node.instances.intents import is_receiving
-from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.projects import trash
-from lxdnode.node.projects.records import qualify, with_project
-from lxdnode.node.storage.records import POOLS
+from lxdnode.node.records.networks import NETWORKS
+from lxdnode.node.records.projects import qualify, with_project
+from lxdnode.node.records.storage import POOLS
 from lxdnode.node.storage.usage_monitor import WARN_THRESHOLD
 
 _FULL = 0.99

@@ -18,7 +18,7 @@ from lxdnode.node.diagnostics.warnings import Warnings
 from lxdnode.node.errors import NodeError
 from lxdnode.node.failover import status as failover_status
 from lxdnode.node.members import db as member_db
-from lxdnode.node.notifications.records import SEVERITIES
+from lxdnode.node.records.notifications import SEVERITIES
 from lxdnode.node.state import Node
 from lxdnode.node.trio_util import Sliced
 

@@ -3,15 +3,15 @@
 from collections.abc import Sequence
 
 from lxdnode.node.diagnostics.findings import Context, Finding
-from lxdnode.node.images.records import IMAGES
-from lxdnode.node.instances.records import INSTANCES, STATUS
-from lxdnode.node.networks.external.records import HOLDINGS
-from lxdnode.node.networks.records import NETWORKS
-from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.projects.records import HELD_ALLOCATIONS, qualify
-from lxdnode.node.settings.records import SETTINGS
-from lxdnode.node.storage.records import POOLS, VOLUMES, custom_volume_url
-from lxdnode.node.store.lifecycle_events import url
+from lxdnode.node.records.external_addresses import HOLDINGS
+from lxdnode.node.records.images import IMAGES
+from lxdnode.node.records.instances import INSTANCES, STATUS
+from lxdnode.node.records.lifecycle_events import url
+from lxdnode.node.records.networks import NETWORKS
+from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.projects import HELD_ALLOCATIONS, qualify
+from lxdnode.node.records.settings import SETTINGS
+from lxdnode.node.records.storage import POOLS, VOLUMES, custom_volume_url
 from lxdnode.node.store.tables import View
 from lxdnode.node.tasks import STEP, Subject
 

@@ -13,11 +13,11 @@ from lxdnode.drivers.qemu import firmware, host
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.instances.driver.handle import FailedWrite
 from lxdnode.node.instances.placement.placement import lacks_hypervisor
-from lxdnode.node.instances.records import INSTANCES, Instance
-from lxdnode.node.projects.records import project_flag
+from lxdnode.node.records.instances import INSTANCES, Instance
+from lxdnode.node.records.lifecycle_events import url
+from lxdnode.node.records.projects import project_flag
 from lxdnode.node.settings.keys import VM_VSOCK_BACKEND
 from lxdnode.node.settings.settings import value_of
-from lxdnode.node.store.lifecycle_events import url
 
 _UNAVAILABLE = "Instance type not operational"
 """LXD's name of the warning."""

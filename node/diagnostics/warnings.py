@@ -19,7 +19,7 @@ from lxdnode.node.diagnostics.findings import Context, Finding, Report, RunningD
 from lxdnode.node.errors import NotFound
 from lxdnode.node.local_state import LocalState, StateKind
 from lxdnode.node.members.db import name_of
-from lxdnode.node.notifications.records import Problem
+from lxdnode.node.records.notifications import Problem
 from lxdnode.node.work_queue import JobKind, WorkQueue
 
 logger = structlog.get_logger(__name__)

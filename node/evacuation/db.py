@@ -4,12 +4,12 @@ from msgspec.structs import replace
 
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Invalid
-from lxdnode.node.failover.records import FAILING_OVER
 from lxdnode.node.instances.failover_policy import pool_driver
-from lxdnode.node.instances.records import INSTANCES, STATUS, Expanded, expand
 from lxdnode.node.members import db as member_db
 from lxdnode.node.moves import db as move_db
-from lxdnode.node.store import lifecycle_events
+from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.failover import FAILING_OVER
+from lxdnode.node.records.instances import INSTANCES, STATUS, Expanded, expand
 from lxdnode.node.store.tables import Tx, View
 
 ORIGIN_KEY = "volatile.evacuate.origin"

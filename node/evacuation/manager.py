@@ -25,15 +25,15 @@ from lxdnode.node.http.connection import ConnectionBroken
 from lxdnode.node.instances import groups
 from lxdnode.node.instances.failover_policy import is_protected
 from lxdnode.node.instances.placement import placement
-from lxdnode.node.instances.records import INSTANCES, STATUS, STOPPED, Expanded, expand
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.members.members import REACHABLE_WITHIN
-from lxdnode.node.members.records import settings_of
 from lxdnode.node.moves import volumes
 from lxdnode.node.networks.external import moves as address_moves
 from lxdnode.node.operations import cancellation
+from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.instances import INSTANCES, STATUS, STOPPED, Expanded, expand
+from lxdnode.node.records.members import settings_of
 from lxdnode.node.state import Node
-from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.trio_util import run_until
 from lxdnode.node.work_queue import JobKind

@@ -11,10 +11,10 @@ from lxdnode.drivers.oci.config import is_application
 from lxdnode.drivers.storage import registry
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.config import vm_state_policy
-from lxdnode.node.instances.config.instance_keys import DEFAULT_VM_MEMORY
-from lxdnode.node.instances.records import FROZEN, Expanded
 from lxdnode.node.networks import used_by
-from lxdnode.node.networks.records import find_bridge
+from lxdnode.node.records.instance_keys import DEFAULT_VM_MEMORY
+from lxdnode.node.records.instances import FROZEN, Expanded
+from lxdnode.node.records.networks import find_bridge
 from lxdnode.node.storage import backup_db, disks
 from lxdnode.node.store.tables import View
 

@@ -18,10 +18,10 @@ from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.storage.stream_format import Subvolume
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.instances.records import Devices, Expanded, Snapshot
-from lxdnode.node.networks.records import ports_of
 from lxdnode.node.profiles import bounds
-from lxdnode.node.storage.records import Pool
+from lxdnode.node.records.instances import Devices, Expanded, Snapshot
+from lxdnode.node.records.networks import ports_of
+from lxdnode.node.records.storage import Pool
 from lxdnode.node.store.tables import View
 from lxdnode.node.timeutil import ZERO_TIME, to_datetime
 

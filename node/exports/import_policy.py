@@ -17,10 +17,10 @@ from lxdnode.drivers.storage.snapshot_keys import is_never, max_per_hour
 from lxdnode.node.errors import NodeError
 from lxdnode.node.exports.format import BackupInstance, Index
 from lxdnode.node.instances.config.validation import default_profile
-from lxdnode.node.instances.records import Devices, Expanded
-from lxdnode.node.networks.records import NETWORKS, OVERLAY, is_on_overlay, network_project
-from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.projects.records import PROFILES_FEATURE, effective_project
+from lxdnode.node.records.instances import Devices, Expanded
+from lxdnode.node.records.networks import NETWORKS, OVERLAY, is_on_overlay, network_project
+from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.projects import PROFILES_FEATURE, effective_project
 from lxdnode.node.store.tables import View
 
 _PRIVILEGED_KEYS = (

@@ -35,14 +35,14 @@ from lxdnode.node.instances.config.validation import default_profile, find_profi
 from lxdnode.node.instances.config.volatile import UUID
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.lifecycle.overrides import with_device_keys
-from lxdnode.node.instances.records import Devices, Snapshot, apply_profiles
 from lxdnode.node.instances.volumes.source import BackupSource, DiskSource
 from lxdnode.node.instances.volumes.volume_layout import layout_of
 from lxdnode.node.migration_protocol.messages import MAX_SNAPSHOTS
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.projects.uploads import Decompression, Upload
+from lxdnode.node.records.instances import Devices, Snapshot, apply_profiles
+from lxdnode.node.records.storage import POOLS
 from lxdnode.node.state import Node
-from lxdnode.node.storage.records import POOLS
 from lxdnode.node.storage.snapshots_db import check_name
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 from lxdnode.node.timeutil import expiry_seconds

@@ -22,7 +22,6 @@ from lxdnode.node.exports import format as backup_format
 from lxdnode.node.exports import signing
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.intents import readable
-from lxdnode.node.instances.records import BACKUPS, INSTANCES, Backup, Expanded, Snapshot, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes.backup_paths import backup_path
@@ -31,11 +30,12 @@ from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
+from lxdnode.node.records.instances import BACKUPS, INSTANCES, Backup, Expanded, Snapshot, expand
+from lxdnode.node.records.storage import POOLS
 from lxdnode.node.state import Node
 from lxdnode.node.storage import backup_db
 from lxdnode.node.storage.direct_backup import check_streamable
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.records import POOLS
 from lxdnode.node.storage.transfer import temporary_clone
 from lxdnode.node.store.tables import Tx, View
 

@@ -19,14 +19,11 @@ from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
 from lxdnode.node.errors import error_message
 from lxdnode.node.exports import format as backup_format
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS, STATUS, Instance, expand, local_instances
 from lxdnode.node.members.db import name_of
-from lxdnode.node.networks.records import PORTS
-from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.state import Node
-from lxdnode.node.storage import recovery_files, snapshots_db, volumes_db
-from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.records import (
+from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, STATUS, Instance, expand, local_instances
+from lxdnode.node.records.networks import PORTS
+from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.storage import (
     POOLS,
     VOLUME_SNAPSHOTS,
     VOLUMES,
@@ -36,6 +33,9 @@ from lxdnode.node.storage.records import (
     to_driver_snapshot,
     to_driver_volume,
 )
+from lxdnode.node.state import Node
+from lxdnode.node.storage import recovery_files, snapshots_db, volumes_db
+from lxdnode.node.storage.manager import Storage
 from lxdnode.raft.fsm.watch import Reset
 from lxdnode.raft.node import RaftNode
 

@@ -8,8 +8,8 @@ other files into a privileged container. Rejected: storing the digests of export
 
 import secrets
 
+from lxdnode.node.records.settings import SECRET_GROUP, SETTINGS, Setting
 from lxdnode.node.settings.keys import BACKUP_SIGNING_KEY
-from lxdnode.node.settings.records import SECRET_GROUP, SETTINGS, Setting
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx, View
 

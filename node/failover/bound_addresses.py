@@ -5,13 +5,13 @@ from ipaddress import ip_address
 
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import is_set
-from lxdnode.node.instances.records import Expanded
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.members import Members
-from lxdnode.node.networks.external.records import Service, services
 from lxdnode.node.networks.external.status import Candidates
 from lxdnode.node.networks.forwards import canonical
-from lxdnode.node.networks.records import FORWARDS, NETWORKS, Network, find_network_id, ports_of
+from lxdnode.node.records.external_addresses import Service, services
+from lxdnode.node.records.instances import Expanded
+from lxdnode.node.records.networks import FORWARDS, NETWORKS, Network, find_network_id, ports_of
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 
 

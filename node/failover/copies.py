@@ -13,7 +13,10 @@ import msgspec
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import Invalid, NodeError, NotFound
 from lxdnode.node.failover import db
-from lxdnode.node.failover.records import (
+from lxdnode.node.instances import failover_policy, groups
+from lxdnode.node.members.db import name_of
+from lxdnode.node.members.members import Members
+from lxdnode.node.records.failover import (
     DIVERGED,
     DIVERGENCES,
     FAILOVERS,
@@ -25,12 +28,9 @@ from lxdnode.node.failover.records import (
     pending_handover,
     replicas_of,
 )
-from lxdnode.node.instances import failover_policy, groups
-from lxdnode.node.instances.records import INSTANCES, Expanded
-from lxdnode.node.members.db import name_of
-from lxdnode.node.members.members import Members
-from lxdnode.node.projects.records import project_flag, project_id, split_qualified
-from lxdnode.node.storage.records import volume_prefix
+from lxdnode.node.records.instances import INSTANCES, Expanded
+from lxdnode.node.records.projects import project_flag, project_id, split_qualified
+from lxdnode.node.records.storage import volume_prefix
 from lxdnode.node.store.tables import Table, Tx, View
 from lxdnode.node.timeutil import to_datetime
 

@@ -15,7 +15,15 @@ from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
 from lxdnode.node.errors import Invalid, NodeError, NotFound
 from lxdnode.node.failover.freshness import Report
-from lxdnode.node.failover.records import (
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import failover_policy, groups, snapshot_db
+from lxdnode.node.instances.config.volatile import split
+from lxdnode.node.instances.placement import placement
+from lxdnode.node.members.db import members, name_of
+from lxdnode.node.members.members import Members
+from lxdnode.node.moves import db as move_db
+from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.failover import (
     DIVERGED,
     DIVERGENCES,
     FAILING_OVER,
@@ -34,19 +42,11 @@ from lxdnode.node.failover.records import (
     pending_handover,
     replicas_of,
 )
-from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances import failover_policy, groups, snapshot_db
-from lxdnode.node.instances.config.volatile import split
-from lxdnode.node.instances.placement import placement
-from lxdnode.node.instances.records import BACKUPS, INSTANCES, SNAPSHOTS, STATUS, STOPPED, Expanded, expand
-from lxdnode.node.members.db import members, name_of
-from lxdnode.node.members.members import Members
-from lxdnode.node.members.records import MEMBERS, Member
-from lxdnode.node.moves import db as move_db
-from lxdnode.node.projects.records import project_id, split_qualified
+from lxdnode.node.records.instances import BACKUPS, INSTANCES, SNAPSHOTS, STATUS, STOPPED, Expanded, expand
+from lxdnode.node.records.members import MEMBERS, Member
+from lxdnode.node.records.projects import project_id, split_qualified
+from lxdnode.node.records.storage import POOLS, VOLUME_SNAPSHOTS, VOLUMES, to_driver_volume
 from lxdnode.node.storage import disks, volumes_db
-from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES, to_driver_volume
-from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Table, Tx, View
 
 MARKER = "-diverged-"

@@ -15,7 +15,17 @@ from lxdnode.drivers.storage import fsutil, rsync
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import NodeError, NotFound, Unavailable, error_message
 from lxdnode.node.failover import copies, db
-from lxdnode.node.failover.records import (
+from lxdnode.node.failover.replication import SENT, Replication, all_replicas, host_volume, replicas_in
+from lxdnode.node.failover.standby import RECEIVED, keep_as_replica
+from lxdnode.node.http.operation_websockets import Socket
+from lxdnode.node.instances import failover_policy, intents, states
+from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.instances.volumes import backup_paths
+from lxdnode.node.locks import Action
+from lxdnode.node.migration_protocol.dial import open_member_websocket
+from lxdnode.node.migration_protocol.fs_channel import FilesystemChannel
+from lxdnode.node.moves import live_sync
+from lxdnode.node.records.failover import (
     DIVERGED,
     DIVERGENCES,
     FAILING_OVER,
@@ -26,17 +36,7 @@ from lxdnode.node.failover.records import (
     Replica,
     VolumeRef,
 )
-from lxdnode.node.failover.replication import SENT, Replication, all_replicas, host_volume, replicas_in
-from lxdnode.node.failover.standby import RECEIVED, keep_as_replica
-from lxdnode.node.http.operation_websockets import Socket
-from lxdnode.node.instances import failover_policy, intents, states
-from lxdnode.node.instances.records import INSTANCES, Expanded
-from lxdnode.node.instances.running.runner import Runner
-from lxdnode.node.instances.volumes import backup_paths
-from lxdnode.node.locks import Action
-from lxdnode.node.migration_protocol.dial import open_member_websocket
-from lxdnode.node.migration_protocol.fs_channel import FilesystemChannel
-from lxdnode.node.moves import live_sync
+from lxdnode.node.records.instances import INSTANCES, Expanded
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volume_snapshots, volumes_db
 from lxdnode.node.storage.manager import Storage

@@ -12,9 +12,9 @@ import math
 
 import msgspec
 
-from lxdnode.node.failover.records import Replica
-from lxdnode.node.instances.config.instance_keys import DEFAULT_FAILOVER_INTERVAL
 from lxdnode.node.members.members import Members
+from lxdnode.node.records.failover import Replica
+from lxdnode.node.records.instance_keys import DEFAULT_FAILOVER_INTERVAL
 
 _LATE_FACTOR = 2
 _LATE_MARGIN = 30

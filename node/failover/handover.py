@@ -14,19 +14,19 @@ from lxdnode.drivers.storage import fsutil
 from lxdnode.node.errors import Invalid, NodeError, Unavailable, error_message, instance_busy
 from lxdnode.node.evacuation import db as evacuation_db
 from lxdnode.node.failover import copies, db
-from lxdnode.node.failover.records import HANDOVERS, Handover, handed_over_with, has_diverged, pending_handover
 from lxdnode.node.failover.replication import Replication, host_volume
 from lxdnode.node.failover.targets import choose_target, why_left_behind
 from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.lifecycle.autostart import shutdown_timeout
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import INSTANCES, Expanded, check_created, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
 from lxdnode.node.moves.combined import has_combined_move
 from lxdnode.node.networks.external.moves import wait_for_members
+from lxdnode.node.records.failover import HANDOVERS, Handover, handed_over_with, has_diverged, pending_handover
+from lxdnode.node.records.instances import INSTANCES, Expanded, check_created, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.trio_util import run_until

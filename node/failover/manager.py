@@ -14,17 +14,20 @@ from lxdnode.node.failover.differences import Differences
 from lxdnode.node.failover.diverged import DivergedData
 from lxdnode.node.failover.handover import Releases
 from lxdnode.node.failover.planned_moves import PlannedMoves
-from lxdnode.node.failover.records import DIVERGED, DIVERGENCES, HANDOVERS, LEASES, REPLICAS
 from lxdnode.node.failover.replication import Interrupted, ReplicaRequest, Replication
 from lxdnode.node.failover.standby import Standby
 from lxdnode.node.failover.takeover import Takeovers
 from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.addresses.maas.registration import Registration
-from lxdnode.node.instances.config.instance_keys import FAILOVER, FAILOVER_STANDBY
 from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.intents import has_replicated_move
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import (
+from lxdnode.node.instances.running.status_writer import StatusWriter
+from lxdnode.node.members.members import Members
+from lxdnode.node.moves.recovery import MoveRecovery
+from lxdnode.node.records.failover import DIVERGED, DIVERGENCES, HANDOVERS, LEASES, REPLICAS
+from lxdnode.node.records.instance_keys import FAILOVER, FAILOVER_STANDBY
+from lxdnode.node.records.instances import (
     INSTANCES,
     SNAPSHOTS,
     STATUS,
@@ -35,13 +38,10 @@ from lxdnode.node.instances.records import (
     local_instances,
     profile_users,
 )
-from lxdnode.node.instances.running.status_writer import StatusWriter
-from lxdnode.node.members.members import Members
-from lxdnode.node.members.records import CLUSTERS, MEMBER_SETTINGS, MEMBERS
-from lxdnode.node.moves.recovery import MoveRecovery
-from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.records.members import CLUSTERS, MEMBER_SETTINGS, MEMBERS
+from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.settings.keys import HEALING_RESTART_GRACE
-from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import View

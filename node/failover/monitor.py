@@ -12,25 +12,25 @@ import trio
 
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.failover import copies, db, handover
-from lxdnode.node.failover.records import (
+from lxdnode.node.failover.targets import choose_target, why_left_behind
+from lxdnode.node.instances import failover_policy, groups
+from lxdnode.node.instances.fencing import lease_db
+from lxdnode.node.instances.fencing.lease import SILENT_AFTER
+from lxdnode.node.members.db import name_of
+from lxdnode.node.members.peers import OFFLINE_AFTER
+from lxdnode.node.moves import db as move_db
+from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.external_addresses import has_leased_addresses
+from lxdnode.node.records.failover import (
     FAILING_OVER,
     HANDOVERS,
     LEASES,
     Lease,
     pending_handover,
 )
-from lxdnode.node.failover.targets import choose_target, why_left_behind
-from lxdnode.node.instances import failover_policy, groups
-from lxdnode.node.instances.fencing import lease_db
-from lxdnode.node.instances.fencing.lease import SILENT_AFTER
-from lxdnode.node.instances.records import INSTANCES, Expanded, expand
-from lxdnode.node.members.db import name_of
-from lxdnode.node.members.peers import OFFLINE_AFTER
-from lxdnode.node.moves import db as move_db
-from lxdnode.node.networks.external.records import has_leased_addresses
+from lxdnode.node.records.instances import INSTANCES, Expanded, expand
 from lxdnode.node.settings.keys import HEALING_BOOT_GRACE
 from lxdnode.node.state import Node
-from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.node import RaftNode
 

@@ -11,12 +11,12 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import NodeError, Unavailable, error_message
 from lxdnode.node.failover import db
-from lxdnode.node.failover.records import REPLICAS, Replica
 from lxdnode.node.failover.replication import SENT, Replication, all_replicas, host_volume, replicas_in
 from lxdnode.node.failover.standby import RECEIVED, keep_as_replica
 from lxdnode.node.history.queries import REPLICATION
 from lxdnode.node.instances import failover_policy
-from lxdnode.node.instances.records import INSTANCES, expand
+from lxdnode.node.records.failover import REPLICAS, Replica
+from lxdnode.node.records.instances import INSTANCES, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx

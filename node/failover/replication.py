@@ -22,7 +22,17 @@ from lxdnode.drivers.storage.replicas import Captured, Replicas
 from lxdnode.node.errors import Invalid, NodeError, Unavailable
 from lxdnode.node.failover import db, freshness, status
 from lxdnode.node.failover.change_detection import ChangeDetector
-from lxdnode.node.failover.records import (
+from lxdnode.node.http.connection import ConnectionBroken
+from lxdnode.node.instances import failover_policy, intents
+from lxdnode.node.instances.lifecycle.inflight import Sender
+from lxdnode.node.instances.placement import placement, placement_groups
+from lxdnode.node.instances.running.freeze import freezer_for
+from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.instances.running.status_writer import StatusWriter
+from lxdnode.node.locks import Action, Effect
+from lxdnode.node.members import db as member_db
+from lxdnode.node.operations import turns
+from lxdnode.node.records.failover import (
     REPLICAS,
     Copy,
     Replica,
@@ -31,19 +41,9 @@ from lxdnode.node.failover.records import (
     pending_handover,
     replicas_of,
 )
-from lxdnode.node.http.connection import ConnectionBroken
-from lxdnode.node.instances import failover_policy, intents
-from lxdnode.node.instances.config.instance_keys import FAILOVER_STANDBY, PLACEMENT_GROUP
-from lxdnode.node.instances.lifecycle.inflight import Sender
-from lxdnode.node.instances.placement import placement, placement_groups
-from lxdnode.node.instances.records import INSTANCES, Expanded, check_created, expand
-from lxdnode.node.instances.running.freeze import freezer_for
-from lxdnode.node.instances.running.runner import Runner
-from lxdnode.node.instances.running.status_writer import StatusWriter
-from lxdnode.node.locks import Action, Effect
-from lxdnode.node.members import db as member_db
-from lxdnode.node.members.records import settings_of
-from lxdnode.node.operations import turns
+from lxdnode.node.records.instance_keys import FAILOVER_STANDBY, PLACEMENT_GROUP
+from lxdnode.node.records.instances import INSTANCES, Expanded, check_created, expand
+from lxdnode.node.records.members import settings_of
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx, View

@@ -9,12 +9,12 @@ import structlog
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.failover import db
-from lxdnode.node.failover.records import FAILING_OVER, REPLICAS, Copy, Replica, VolumeRef, has_diverged
 from lxdnode.node.failover.replication import SENT, ReplicaRequest, host_volume, prune_all, replicas_in
 from lxdnode.node.history.queries import REPLICATION
 from lxdnode.node.instances import failover_policy
-from lxdnode.node.instances.records import INSTANCES, Expanded, expand
 from lxdnode.node.members.db import name_of
+from lxdnode.node.records.failover import FAILING_OVER, REPLICAS, Copy, Replica, VolumeRef, has_diverged
+from lxdnode.node.records.instances import INSTANCES, Expanded, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx, View

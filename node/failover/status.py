@@ -10,7 +10,10 @@ import msgspec
 from lxdnode.drivers.config import is_false
 from lxdnode.node.failover import db, freshness
 from lxdnode.node.failover.copies import DataCopy, diverged_data_of, startable
-from lxdnode.node.failover.records import (
+from lxdnode.node.instances import failover_policy, failures, groups
+from lxdnode.node.members.db import name_of
+from lxdnode.node.members.members import Members
+from lxdnode.node.records.failover import (
     FAILING_OVER,
     FAILOVERS,
     HANDOVERS,
@@ -18,13 +21,10 @@ from lxdnode.node.failover.records import (
     Replica,
     pending_handover,
 )
-from lxdnode.node.instances import failover_policy, failures, groups
-from lxdnode.node.instances.config.healthcheck_keys import check_of
-from lxdnode.node.instances.config.instance_keys import DEFAULT_FAILOVER_INTERVAL, FAILOVER_INTERVAL
-from lxdnode.node.instances.records import HEALTH, INSTANCES, STOPPED, UNHEALTHY, Expanded, expand
-from lxdnode.node.members.db import name_of
-from lxdnode.node.members.members import Members
-from lxdnode.node.members.records import settings_of
+from lxdnode.node.records.healthcheck_keys import check_of
+from lxdnode.node.records.instance_keys import DEFAULT_FAILOVER_INTERVAL, FAILOVER_INTERVAL
+from lxdnode.node.records.instances import HEALTH, INSTANCES, STOPPED, UNHEALTHY, Expanded, expand
+from lxdnode.node.records.members import settings_of
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.store.tables import View
 from lxdnode.node.timeutil import to_datetime

@@ -13,18 +13,18 @@ from lxdnode.node.errors import NodeError, Unavailable, error_message
 from lxdnode.node.failover import db, freshness, handover
 from lxdnode.node.failover.differences import Differences
 from lxdnode.node.failover.diverged import DivergedData
-from lxdnode.node.failover.records import OLD_REPLICA, Divergence, Handover, pending_handover
 from lxdnode.node.failover.replication import host_volume
 from lxdnode.node.failover.standby import Standby
 from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import INSTANCES, Expanded, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
-from lxdnode.node.members.records import settings_of
+from lxdnode.node.records.failover import OLD_REPLICA, Divergence, Handover, pending_handover
+from lxdnode.node.records.instances import INSTANCES, Expanded, expand
+from lxdnode.node.records.members import settings_of
 from lxdnode.node.state import Node
 from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.manager import Storage

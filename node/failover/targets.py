@@ -7,9 +7,9 @@ from lxdnode.node.evacuation.policy import STOP_MODES
 from lxdnode.node.failover import db
 from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.placement import placement
-from lxdnode.node.instances.records import INSTANCES, Expanded, expand
 from lxdnode.node.members.db import name_of
-from lxdnode.node.members.records import settings_of
+from lxdnode.node.records.instances import INSTANCES, Expanded, expand
+from lxdnode.node.records.members import settings_of
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
 

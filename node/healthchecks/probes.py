@@ -10,11 +10,11 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import CommandRefused, NodeError, error_message
 from lxdnode.node.http.connection import Exchange
-from lxdnode.node.instances.config.healthcheck_keys import Check
 from lxdnode.node.instances.driver.handle import InstanceHandle
-from lxdnode.node.instances.records import Expanded
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.sessions.execution import CommandRequest, ExecSession
+from lxdnode.node.records.healthcheck_keys import Check
+from lxdnode.node.records.instances import Expanded
 from lxdnode.node.trio_util import unwrap_exception_groups
 
 _MAX_OUTPUT = 1 << 20

@@ -12,18 +12,18 @@ import msgspec
 
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
-from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES
 from lxdnode.node.errors import Invalid, NotFound, PreconditionFailed
-from lxdnode.node.images.records import IMAGES
-from lxdnode.node.instances.records import INSTANCES, PLACEMENT_GROUPS
-from lxdnode.node.members.records import MEMBER_SETTINGS, MEMBERS, MemberSettings
-from lxdnode.node.networks.records import ACLS, NETWORKS
-from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.projects.records import PROJECTS, UNEDITED_DEFAULT
+from lxdnode.node.records.certificates import CERTIFICATES, METRICS_CERTIFICATES
+from lxdnode.node.records.images import IMAGES
+from lxdnode.node.records.instances import INSTANCES, PLACEMENT_GROUPS
+from lxdnode.node.records.lifecycle_events import url
+from lxdnode.node.records.members import MEMBER_SETTINGS, MEMBERS, MemberSettings
+from lxdnode.node.records.networks import ACLS, NETWORKS
+from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.projects import PROJECTS, UNEDITED_DEFAULT
+from lxdnode.node.records.settings import SECRET_GROUP, SETTINGS
+from lxdnode.node.records.storage import POOLS, VOLUMES
 from lxdnode.node.settings.keys import SECRETS
-from lxdnode.node.settings.records import SECRET_GROUP, SETTINGS
-from lxdnode.node.storage.records import POOLS, VOLUMES
-from lxdnode.node.store.lifecycle_events import url
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Table, View
 from lxdnode.node.timeutil import to_datetime
 from lxdnode.raft.fsm.transaction import Put, Transaction

@@ -14,7 +14,7 @@ from lxdnode.node.history import readable
 from lxdnode.node.history.queries import QueryResult, find, find_transaction, parse_query, with_member_names
 from lxdnode.node.members.db import members
 from lxdnode.node.members.peers import Peers
-from lxdnode.node.settings.records import SETTINGS
+from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.settings.settings import Settings
 from lxdnode.node.store.store import Store
 from lxdnode.raft.fsm.transaction import Transaction

@@ -12,17 +12,18 @@ from urllib.parse import parse_qsl, unquote
 import msgspec
 
 from lxdnode.drivers.config import HIDDEN
-from lxdnode.node.auth.records import CREDENTIALS, LOGINS, RENEWAL
-from lxdnode.node.certificates.records import TOKEN_TABLES
 from lxdnode.node.errors import Invalid
 from lxdnode.node.history.edits import edits_of
-from lxdnode.node.images.records import REGISTRIES
-from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS
-from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.networks.records import ENDPOINTS
-from lxdnode.node.notifications.records import CHANNELS
-from lxdnode.node.offsite_backups.records import TARGETS
-from lxdnode.node.projects.records import (
+from lxdnode.node.records.auth import CREDENTIALS, LOGINS, RENEWAL
+from lxdnode.node.records.certificates import TOKEN_TABLES
+from lxdnode.node.records.images import REGISTRIES
+from lxdnode.node.records.instance_keys import INSTANCE_KEYS
+from lxdnode.node.records.lifecycle_events import person_of
+from lxdnode.node.records.members import MEMBERS
+from lxdnode.node.records.networks import ENDPOINTS
+from lxdnode.node.records.notifications import CHANNELS
+from lxdnode.node.records.offsite_backups import TARGETS
+from lxdnode.node.records.projects import (
     ALLOCATION_LOCKS,
     HELD_ALLOCATIONS,
     IMAGES_FEATURE,
@@ -33,10 +34,9 @@ from lxdnode.node.projects.records import (
     project_of_url,
     with_project,
 )
+from lxdnode.node.records.settings import SETTINGS
+from lxdnode.node.records.storage import Volume, name_index
 from lxdnode.node.settings.keys import SECRETS
-from lxdnode.node.settings.records import SETTINGS
-from lxdnode.node.storage.records import Volume, name_index
-from lxdnode.node.store.lifecycle_events import person_of
 from lxdnode.node.store.tables import COMMIT_MARKERS, DEFAULT_PROJECT, NAMES, Name, View, names_group
 from lxdnode.raft.fsm.transaction import Put, Transaction
 from lxdnode.raft.history import files as history_files

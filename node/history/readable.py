@@ -6,16 +6,16 @@ from urllib.parse import unquote
 
 import msgspec
 
-from lxdnode.node.auth.records import CREDENTIALS, GROUPS, IDENTITIES, OIDC, PASSWORD
-from lxdnode.node.certificates.records import CERTIFICATES
 from lxdnode.node.history.edits import describe, name_of
 from lxdnode.node.history.queries import Entry, RecordChange
-from lxdnode.node.instances.records import BACKUPS, INSTANCES, SNAPSHOTS, STATUS
-from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.networks.records import PORT_BACKLOG, PORT_CURSORS, PORT_INDEX
-from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.projects.records import PROJECTS, project_of_url
-from lxdnode.node.settings.records import SETTINGS
+from lxdnode.node.records.auth import CREDENTIALS, GROUPS, IDENTITIES, OIDC, PASSWORD
+from lxdnode.node.records.certificates import CERTIFICATES
+from lxdnode.node.records.instances import BACKUPS, INSTANCES, SNAPSHOTS, STATUS
+from lxdnode.node.records.members import MEMBERS
+from lxdnode.node.records.networks import PORT_BACKLOG, PORT_CURSORS, PORT_INDEX
+from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.projects import PROJECTS, project_of_url
+from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.store.tables import CLAIMS, DEFAULT_PROJECT, NAMES, REFS, View
 
 _INDEXES = tuple(f"{table.name}/" for table in (NAMES, REFS, CLAIMS, PORT_BACKLOG, PORT_CURSORS, PORT_INDEX))

@@ -13,9 +13,9 @@ from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.images import db
 from lxdnode.node.images.downloads import DownloadOptions, Downloads, ProgressCallback
 from lxdnode.node.images.images import Images
-from lxdnode.node.images.records import USES, ImageUse, image_group
-from lxdnode.node.projects.records import PROJECTS, project_names
-from lxdnode.node.settings.records import SETTINGS
+from lxdnode.node.records.images import USES, ImageUse, image_group
+from lxdnode.node.records.projects import PROJECTS, project_names
+from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.node import RaftNode

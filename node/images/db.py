@@ -11,7 +11,8 @@ import msgspec
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images import compressors
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NodeError, TooLarge, not_found
-from lxdnode.node.images.records import (
+from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.images import (
     ALIAS_KIND,
     ALIASES,
     IMAGES,
@@ -23,8 +24,7 @@ from lxdnode.node.images.records import (
     Remote,
     image_group,
 )
-from lxdnode.node.projects.records import IMAGES_FEATURE, check_has_feature, qualify
-from lxdnode.node.store import lifecycle_events
+from lxdnode.node.records.projects import IMAGES_FEATURE, check_has_feature, qualify
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Marker, Tx, View
 
 _LAST_USED_RESOLUTION = 60.0

@@ -21,16 +21,16 @@ from lxdnode.node.images import db, oci, registries
 from lxdnode.node.images.files import IncomingImage
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.metadata import check_file_boundary, describe
-from lxdnode.node.images.records import IMAGES, OCI, Image, Remote, image_group
 from lxdnode.node.images.remotes.base import FoundImage, ImageServer
 from lxdnode.node.images.remotes.lxd import LxdServer
 from lxdnode.node.images.remotes.offered import MAX_OFFERED, OfferedImage, is_fingerprint
 from lxdnode.node.images.remotes.simplestreams import ListingCache, SimplestreamsServer
 from lxdnode.node.images.remotes.url import DirectServer
 from lxdnode.node.projects.addresses import destination_filter
-from lxdnode.node.projects.records import IMAGES_FEATURE, effective_project, get_project
 from lxdnode.node.projects.restrictions import is_restricted
 from lxdnode.node.projects.uploads import Upload
+from lxdnode.node.records.images import IMAGES, OCI, Image, Remote, image_group
+from lxdnode.node.records.projects import IMAGES_FEATURE, effective_project, get_project
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 

@@ -8,7 +8,7 @@ from lxdnode.drivers.images.unpack import check_complete, check_split
 from lxdnode.drivers.instance_type import CONTAINER, VIRTUAL_MACHINE
 from lxdnode.node.errors import NodeError
 from lxdnode.node.images.files import ImageFiles
-from lxdnode.node.images.records import Image
+from lxdnode.node.records.images import Image
 
 
 class MissingMetadata(NodeError):

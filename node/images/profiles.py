@@ -10,9 +10,9 @@ import msgspec
 
 from lxdnode.node.errors import Invalid
 from lxdnode.node.images import db
-from lxdnode.node.images.records import IMAGES, Image, image_group
-from lxdnode.node.profiles.records import DEFAULT, PROFILES
-from lxdnode.node.projects.records import (
+from lxdnode.node.records.images import IMAGES, Image, image_group
+from lxdnode.node.records.profiles import DEFAULT, PROFILES
+from lxdnode.node.records.projects import (
     IMAGES_FEATURE,
     PROFILES_FEATURE,
     effective_project,

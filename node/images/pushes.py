@@ -18,7 +18,7 @@ from lxdnode.node.images.files import ImageFiles
 from lxdnode.node.images.http_bodies import image_body
 from lxdnode.node.images.images import UploadOptions
 from lxdnode.node.operations.operations import SUCCESS, Operation
-from lxdnode.node.projects.records import IMAGES_FEATURE, effective_project, with_project
+from lxdnode.node.records.projects import IMAGES_FEATURE, effective_project, with_project
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 

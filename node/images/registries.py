@@ -7,8 +7,8 @@ import msgspec
 
 from lxdnode.drivers.oci.reference import registry_name
 from lxdnode.node.errors import Invalid
-from lxdnode.node.images.records import REGISTRIES, Registry, Remote
-from lxdnode.node.projects.records import get_project
+from lxdnode.node.records.images import REGISTRIES, Registry, Remote
+from lxdnode.node.records.projects import get_project
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.fingerprint import fingerprint_of_pem
 

@@ -11,10 +11,10 @@ import trio
 
 from lxdnode.node.images import db
 from lxdnode.node.images.images import Images
-from lxdnode.node.images.records import IMAGES, PLACEMENTS
-from lxdnode.node.members.records import MEMBER_SETTINGS, MEMBERS, is_witness, settings_of
+from lxdnode.node.records.images import IMAGES, PLACEMENTS
+from lxdnode.node.records.members import MEMBER_SETTINGS, MEMBERS, is_witness, settings_of
+from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.settings.keys import IMAGE_COPIES
-from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
 from lxdnode.node.trio_util import Sliced

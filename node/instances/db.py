@@ -23,7 +23,6 @@ from lxdnode.drivers.instance_type import CONTAINER, lxd_message
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.storage.keys import check_volume, default_size, known_volume_keys
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, error_context, instance_busy
-from lxdnode.node.failover.records import FAILOVERS, HANDOVERS, REPLICAS, replicas_of
 from lxdnode.node.instances import failover_policy, name_reservations, snapshot_db
 from lxdnode.node.instances.addresses import ip_allocations, ports
 from lxdnode.node.instances.config import (
@@ -34,8 +33,14 @@ from lxdnode.node.instances.config import (
     validation,
     volatile,
 )
-from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS
-from lxdnode.node.instances.records import (
+from lxdnode.node.members import db as member_db
+from lxdnode.node.networks import nic_acls, nic_aliases
+from lxdnode.node.profiles import bounds
+from lxdnode.node.projects import limits, trash
+from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.failover import FAILOVERS, HANDOVERS, REPLICAS, replicas_of
+from lxdnode.node.records.instance_keys import INSTANCE_KEYS
+from lxdnode.node.records.instances import (
     FAILURES,
     FROZEN,
     HEALTH,
@@ -58,14 +63,10 @@ from lxdnode.node.instances.records import (
     check_created,
     expand,
 )
-from lxdnode.node.members import db as member_db
-from lxdnode.node.networks import nic_acls, nic_aliases
-from lxdnode.node.networks.records import NETWORKS, find_network_id, ports_of
-from lxdnode.node.offsite_backups.records import keep_last_name
-from lxdnode.node.profiles import bounds
-from lxdnode.node.profiles.records import PROFILES, Profile
-from lxdnode.node.projects import limits, trash
-from lxdnode.node.projects.records import (
+from lxdnode.node.records.networks import NETWORKS, find_network_id, ports_of
+from lxdnode.node.records.offsite_backups import keep_last_name
+from lxdnode.node.records.profiles import PROFILES, Profile
+from lxdnode.node.records.projects import (
     HELD_ALLOCATIONS,
     HeldAllocation,
     get_project,
@@ -73,9 +74,8 @@ from lxdnode.node.projects.records import (
     qualify,
     with_project,
 )
+from lxdnode.node.records.storage import POOLS
 from lxdnode.node.storage import backup_db, disks
-from lxdnode.node.storage.records import POOLS
-from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 
 Reconfigure = Callable[[Tx], None]

@@ -11,17 +11,17 @@ from lxdnode.drivers.network.keys import is_set
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances import groups
-from lxdnode.node.instances.config.instance_keys import FAILOVER, FAILOVER_STANDBY
 from lxdnode.node.instances.placement import placement
-from lxdnode.node.instances.records import INSTANCES, Expanded, Instance, expand, expanded_value
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import Members
-from lxdnode.node.networks.records import find_nic_network
-from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.records.instance_keys import FAILOVER, FAILOVER_STANDBY
+from lxdnode.node.records.instances import INSTANCES, Expanded, Instance, expand, expanded_value
+from lxdnode.node.records.networks import find_nic_network
+from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.storage import POOLS
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.settings.settings import value_of
 from lxdnode.node.storage import disks
-from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import Tx, View
 
 

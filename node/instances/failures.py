@@ -4,7 +4,7 @@ from datetime import datetime
 
 import msgspec
 
-from lxdnode.node.instances.records import FAILURES, STOPPED, Expanded, Failure
+from lxdnode.node.records.instances import FAILURES, STOPPED, Expanded, Failure
 from lxdnode.node.store.tables import View
 from lxdnode.node.timeutil import to_datetime
 

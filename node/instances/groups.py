@@ -12,8 +12,8 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError
-from lxdnode.node.failover.records import FAILING_OVER
-from lxdnode.node.instances.records import INSTANCES, Expanded, expand, int_config
+from lxdnode.node.records.failover import FAILING_OVER
+from lxdnode.node.records.instances import INSTANCES, Expanded, expand, int_config
 from lxdnode.node.storage import disks
 from lxdnode.node.store.tables import Tx, View
 

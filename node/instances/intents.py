@@ -13,9 +13,9 @@ from typing import Any, Literal
 import msgspec
 
 from lxdnode.node.errors import NodeError, NotFound, Superseded, Unavailable
-from lxdnode.node.failover.records import VolumeRef
-from lxdnode.node.instances.records import INSTANCES, Instance
 from lxdnode.node.local_state import LocalState, N, StateKind, log_recovery_errors
+from lxdnode.node.records.failover import VolumeRef
+from lxdnode.node.records.instances import INSTANCES, Instance
 from lxdnode.node.state import Node
 from lxdnode.node.storage import disks
 from lxdnode.node.storage.volume_snapshots import ShiftIntent

@@ -18,9 +18,9 @@ from lxdnode.drivers.oci.config import is_application
 from lxdnode.node.budgets import LOGS
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.driver.handle import InstancePaths
-from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.projects import record_budget
-from lxdnode.node.projects.records import qualify
+from lxdnode.node.records.instances import INSTANCES
+from lxdnode.node.records.projects import qualify
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import NAMES, View, names_group
 

@@ -6,9 +6,9 @@ All names in this module are qualified names.
 """
 
 from lxdnode.node.errors import AlreadyExists
-from lxdnode.node.instances.records import find_qualified
 from lxdnode.node.projects import trash
-from lxdnode.node.projects.records import split_qualified
+from lxdnode.node.records.instances import find_qualified
+from lxdnode.node.records.projects import split_qualified
 from lxdnode.node.store.tables import NAMES, Tx, View, names_group
 
 _ID_BY_RESERVED_NAME, _RESERVED_NAME_BY_ID = "promised-container", "waiting-container"

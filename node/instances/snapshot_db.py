@@ -13,7 +13,9 @@ import msgspec
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.node.errors import AlreadyExists, NodeError, NotFound
 from lxdnode.node.instances.config.volatile import split
-from lxdnode.node.instances.records import (
+from lxdnode.node.profiles import bounds
+from lxdnode.node.projects import restrictions, trash
+from lxdnode.node.records.instances import (
     INSTANCES,
     SNAPSHOTS,
     STATUS,
@@ -25,9 +27,7 @@ from lxdnode.node.instances.records import (
     apply_profiles,
     check_created,
 )
-from lxdnode.node.profiles import bounds
-from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.projects import restrictions, trash
+from lxdnode.node.records.profiles import PROFILES
 from lxdnode.node.storage import disks
 from lxdnode.node.storage.snapshots_db import check_name
 from lxdnode.node.store.tables import Tx, View, in_batches

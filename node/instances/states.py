@@ -24,7 +24,8 @@ from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances.config import vm_disks
 from lxdnode.node.instances.config.volatile import EXIT_STATUS
 from lxdnode.node.instances.driver.handle import InstanceHandle
-from lxdnode.node.instances.records import (
+from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.records.instances import (
     STATUS_CODES,
     STOPPED,
     Expanded,
@@ -33,7 +34,6 @@ from lxdnode.node.instances.records import (
     expand,
     local_instances,
 )
-from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
 from lxdnode.node.timeutil import ZERO_TIME, to_datetime

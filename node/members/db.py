@@ -5,9 +5,10 @@ import msgspec
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.qemu.host import hypervisor
-from lxdnode.node.certificates.records import JOIN_TOKENS
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NodeError, NotFound, not_found
-from lxdnode.node.members.records import (
+from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.certificates import JOIN_TOKENS
+from lxdnode.node.records.members import (
     CLUSTER,
     CLUSTERS,
     KIND,
@@ -23,10 +24,9 @@ from lxdnode.node.members.records import (
     is_witness,
     settings_of,
 )
+from lxdnode.node.records.schema_version import FIRST_RELEASED_SCHEMA_VERSION, required_release, unreleased_peer_message
 from lxdnode.node.settings import candid
 from lxdnode.node.settings.settings import value_of
-from lxdnode.node.store import lifecycle_events
-from lxdnode.node.store.schema_version import FIRST_RELEASED_SCHEMA_VERSION, required_release, unreleased_peer_message
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.keypair import KeyPair, have_same_key
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION

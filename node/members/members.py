@@ -8,9 +8,9 @@ import trio
 
 from lxdnode.drivers.hardware import memory as host_memory
 from lxdnode.node.members.db import members
-from lxdnode.node.members.records import Member, settings_of
+from lxdnode.node.records.members import Member, settings_of
+from lxdnode.node.records.schema_version import required_release
 from lxdnode.node.settings.settings import Settings
-from lxdnode.node.store.schema_version import required_release
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import View
 from lxdnode.node.version import VERSION

@@ -16,8 +16,8 @@ from lxdnode.node.http.connection import Exchange, HttpResponse, request
 from lxdnode.node.http.keepalive import enable_tcp_keepalive
 from lxdnode.node.members.db import find_member, name_of, pins
 from lxdnode.node.members.members import REACHABLE_WITHIN
-from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.store.schema_version import unreleased_peer_message
+from lxdnode.node.records.members import MEMBERS
+from lxdnode.node.records.schema_version import unreleased_peer_message
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import View
 from lxdnode.node.tls.chain_limits import reject_expensive_chains

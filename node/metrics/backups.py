@@ -4,7 +4,7 @@ from lxdnode.node.members.db import members, name_of
 from lxdnode.node.metrics.exposition import Samples
 from lxdnode.node.offsite_backups import targets
 from lxdnode.node.offsite_backups.coverage import Coverage, Coverages
-from lxdnode.node.offsite_backups.records import TARGETS
+from lxdnode.node.records.offsite_backups import TARGETS
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
 

@@ -17,23 +17,23 @@ from lxdnode.node.cluster.health import unready_reason
 from lxdnode.node.diagnostics.warnings import Warnings
 from lxdnode.node.errors import NodeError
 from lxdnode.node.failover import status as failover_status
-from lxdnode.node.failover.records import LEASES
-from lxdnode.node.instances.records import FROZEN, INSTANCES, RUNNING, STOPPED, expand, local_instances
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import EVACUATED, ONLINE, daemon_version, member_status
 from lxdnode.node.metrics import backups, instances
 from lxdnode.node.metrics.exposition import Samples
-from lxdnode.node.networks.external.records import holding_of, services
 from lxdnode.node.networks.external.status import Candidates
 from lxdnode.node.notifications.notifier import Notifier
-from lxdnode.node.notifications.records import CHANNELS
 from lxdnode.node.offsite_backups.coverage import Coverages
 from lxdnode.node.operations.operations import CANCELLED, FAILURE, STATUSES, SUCCESS
 from lxdnode.node.projects import trash
+from lxdnode.node.records.external_addresses import holding_of, services
+from lxdnode.node.records.failover import LEASES
+from lxdnode.node.records.instances import FROZEN, INSTANCES, RUNNING, STOPPED, expand, local_instances
+from lxdnode.node.records.notifications import CHANNELS
+from lxdnode.node.records.storage import POOLS
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import View
 from lxdnode.node.version import VERSION
 from lxdnode.raft.histogram import Histogram

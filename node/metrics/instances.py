@@ -6,11 +6,11 @@ from functools import partial
 
 from lxdnode.drivers.linux import container_stats
 from lxdnode.node.instances.driver.handle import InstanceHandle
-from lxdnode.node.instances.records import HEALTHY, STARTING, UNHEALTHY
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.states import read_each
 from lxdnode.node.metrics.exposition import Samples
-from lxdnode.node.projects.records import split_qualified
+from lxdnode.node.records.instances import HEALTHY, STARTING, UNHEALTHY
+from lxdnode.node.records.projects import split_qualified
 
 _DISK_METRICS = (
     "lxd_disk_read_bytes_total",

@@ -17,11 +17,11 @@ from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.linux.blocking_io import run_blocking, run_until_blocked
 from lxdnode.drivers.linux.usage import Usage
 from lxdnode.node.errors import Invalid
-from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.states import read_each
 from lxdnode.node.metrics import usage_file
 from lxdnode.node.metrics.usage_file import SLOT_SECONDS, SLOTS, UsageSample
+from lxdnode.node.records.instances import INSTANCES
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
 from lxdnode.node.tasks import Task

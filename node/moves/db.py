@@ -11,17 +11,17 @@ import msgspec
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.storage.keys import known_volume_keys
 from lxdnode.node.errors import Invalid, NodeError, NotFound
-from lxdnode.node.failover.records import LEASES
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import name_reservations, snapshot_db
 from lxdnode.node.instances.config import cloud_init, validation, volatile
-from lxdnode.node.instances.records import INSTANCES, KIND, STATUS, STOPPED, Instance, Status, check_created, expand
 from lxdnode.node.members import db as member_db
-from lxdnode.node.members.records import settings_of
 from lxdnode.node.moves import volumes
-from lxdnode.node.projects.records import qualify
+from lxdnode.node.records.failover import LEASES
+from lxdnode.node.records.instances import INSTANCES, KIND, STATUS, STOPPED, Instance, Status, check_created, expand
+from lxdnode.node.records.members import settings_of
+from lxdnode.node.records.projects import qualify
+from lxdnode.node.records.storage import POOLS
 from lxdnode.node.storage import backup_db, volumes_db
-from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import Tx
 
 RUNNING_ERROR = "Instance is running. Stop it first"

@@ -3,7 +3,7 @@
 from enum import Enum, auto
 
 from lxdnode.node.instances.intents import MoveIntent
-from lxdnode.node.instances.records import Instance
+from lxdnode.node.records.instances import Instance
 
 
 class Method(Enum):

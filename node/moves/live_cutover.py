@@ -16,7 +16,7 @@ from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.driver.run_state import Event
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import Expanded
+from lxdnode.node.records.instances import Expanded
 
 logger = structlog.get_logger(__name__)
 

@@ -8,21 +8,21 @@ import trio
 
 from lxdnode.drivers.storage.base import Volume
 from lxdnode.node.errors import NotFound, Unavailable
-from lxdnode.node.failover.records import has_diverged
 from lxdnode.node.instances import name_reservations
 from lxdnode.node.instances.intents import MOVES, MoveIntent
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import INSTANCES, Instance
 from lxdnode.node.instances.volumes.backup_paths import remove as remove_backups
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import members
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.moves.decisions import Ending, what_ends_move
 from lxdnode.node.moves.replicator import Replicator
+from lxdnode.node.records.failover import has_diverged
+from lxdnode.node.records.instances import INSTANCES, Instance
+from lxdnode.node.records.storage import POOLS, VOLUMES
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.records import POOLS, VOLUMES
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.work_queue import JobKind
 

@@ -23,7 +23,6 @@ from lxdnode.node.instances.driver.interface import LiveMigrationDriver
 from lxdnode.node.instances.driver.run_state import Event
 from lxdnode.node.instances.intents import MOVES, MoveIntent, check_no_pending_shift
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import BACKUPS, INSTANCES, Instance, expand
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
 from lxdnode.node.moves import db as move_db
@@ -33,9 +32,10 @@ from lxdnode.node.moves.live_cutover import CheckpointFailed, check_not_frozen, 
 from lxdnode.node.moves.recovery import MoveRecovery, get_instance, transact
 from lxdnode.node.moves.target import HandoverRequest
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
+from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.instances import BACKUPS, INSTANCES, Instance, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.trio_util import run_until
 

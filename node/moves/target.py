@@ -16,7 +16,6 @@ from lxdnode.drivers.storage.base import Driver, Volume
 from lxdnode.drivers.storage.refresh import Stage
 from lxdnode.drivers.storage.rsync import Destination
 from lxdnode.node.errors import NodeError, Unavailable
-from lxdnode.node.failover.records import VolumeRef
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.driver.handle import InstanceHandle
@@ -24,7 +23,6 @@ from lxdnode.node.instances.driver.interface import LiveMigrationDriver, Machine
 from lxdnode.node.instances.driver.run_state import Event
 from lxdnode.node.instances.intents import MOVES, MoveIntent, check_name_unused
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import Expanded, expand
 from lxdnode.node.instances.volumes.volume_layout import layout_of, root_size
 from lxdnode.node.locks import Action
 from lxdnode.node.members.peers import Peers
@@ -32,13 +30,15 @@ from lxdnode.node.moves import db as move_db
 from lxdnode.node.moves import live_sync
 from lxdnode.node.moves.recovery import MoveRecovery, get_instance, transact
 from lxdnode.node.moves.volumes import Carried
-from lxdnode.node.projects.records import qualify
+from lxdnode.node.records.failover import VolumeRef
+from lxdnode.node.records.instances import Expanded, expand
+from lxdnode.node.records.projects import qualify
+from lxdnode.node.records.storage import to_driver_volume
 from lxdnode.node.state import Node
 from lxdnode.node.storage import snapshots_db, volumes_db
 from lxdnode.node.storage.import_checks import validate_trusted
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.pools import apply_size
-from lxdnode.node.storage.records import to_driver_volume
 from lxdnode.node.storage.transfer import Receiver, has_fixed_sizes, updates_in_place
 from lxdnode.node.storage.volume_copies import driver_snapshots
 from lxdnode.node.store.tables import Tx

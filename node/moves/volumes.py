@@ -5,14 +5,14 @@ from dataclasses import replace
 
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import Invalid
-from lxdnode.node.failover.records import VolumeRef
 from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.placement import placement
-from lxdnode.node.instances.records import Expanded
 from lxdnode.node.members.db import hosts, members, name_of
-from lxdnode.node.projects.records import project_flag
+from lxdnode.node.records.failover import VolumeRef
+from lxdnode.node.records.instances import Expanded
+from lxdnode.node.records.projects import project_flag
+from lxdnode.node.records.storage import to_driver_volume
 from lxdnode.node.storage import disks, snapshots_db, volumes_db
-from lxdnode.node.storage.records import to_driver_volume
 from lxdnode.node.store.tables import View
 
 LIVE_ERROR = "An instance cannot be live-migrated with its custom volumes. Use --stateless or cluster.evacuate=migrate"

@@ -11,8 +11,8 @@ from lxdnode.drivers.network import acl
 from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import Invalid, Unavailable
 from lxdnode.node.networks import used_by
-from lxdnode.node.networks.records import ACLS, NETWORKS, NOUN, PORT_BACKLOG, Acl, Network, find_network_id, get_acl
-from lxdnode.node.projects.records import NETWORKS_FEATURE, check_has_feature
+from lxdnode.node.records.networks import ACLS, NETWORKS, NOUN, PORT_BACKLOG, Acl, Network, find_network_id, get_acl
+from lxdnode.node.records.projects import NETWORKS_FEATURE, check_has_feature
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 
 

@@ -8,14 +8,14 @@ import msgspec
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.network import keys
-from lxdnode.node.instances.records import INSTANCES, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.networks import used_by
-from lxdnode.node.networks.external.records import LOAD_BALANCERS
 from lxdnode.node.networks.manager import Networks
-from lxdnode.node.networks.records import FORWARDS, NETWORKS, OVERLAY, PORTS, Network, network_project
-from lxdnode.node.projects.records import get_project, instance_url, with_project
 from lxdnode.node.projects.restrictions import allows_network
+from lxdnode.node.records.external_addresses import LOAD_BALANCERS
+from lxdnode.node.records.instances import INSTANCES, expand
+from lxdnode.node.records.networks import FORWARDS, NETWORKS, OVERLAY, PORTS, Network, network_project
+from lxdnode.node.records.projects import get_project, instance_url, with_project
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 from lxdnode.node.trio_util import Sliced
 

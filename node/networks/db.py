@@ -13,8 +13,8 @@ from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import AlreadyExists, Invalid, NotFound, error_context
 from lxdnode.node.members.db import hosts, is_clustered, members
 from lxdnode.node.networks import acls, forwards, port_addresses, used_by
-from lxdnode.node.networks.records import KIND, NETWORKS, NOUN, OVERLAY, Network, find_network
-from lxdnode.node.projects.records import ALLOCATION_LOCKS, NETWORKS_FEATURE, check_has_feature
+from lxdnode.node.records.networks import KIND, NETWORKS, NOUN, OVERLAY, Network, find_network
+from lxdnode.node.records.projects import ALLOCATION_LOCKS, NETWORKS_FEATURE, check_has_feature
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Marker, Tx, View
 
 _FIRST_VNI = 1 << 16

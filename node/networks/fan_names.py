@@ -17,11 +17,11 @@ from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import NETWORK
 from lxdnode.drivers.network.network import Network as Bridge
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances.records import INSTANCES, find_qualified
 from lxdnode.node.members.db import is_clustered
-from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.networks.records import FAN_LEASES, FanLease, FanLeases
 from lxdnode.node.networks.static_leases import NetworkLeases
+from lxdnode.node.records.instances import INSTANCES, find_qualified
+from lxdnode.node.records.members import MEMBERS
+from lxdnode.node.records.networks import FAN_LEASES, FanLease, FanLeases
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.trio_util import run_until

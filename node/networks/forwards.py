@@ -18,9 +18,9 @@ from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import AlreadyExists, Invalid, NotFound
 from lxdnode.node.members.db import members
 from lxdnode.node.networks.external import db as external_db
-from lxdnode.node.networks.external.records import LOAD_BALANCERS
-from lxdnode.node.networks.records import FORWARDS, NETWORKS, NOUN, OVERLAY, Forward, Network
 from lxdnode.node.projects import external_addresses
+from lxdnode.node.records.external_addresses import LOAD_BALANCERS
+from lxdnode.node.records.networks import FORWARDS, NETWORKS, NOUN, OVERLAY, Forward, Network
 from lxdnode.node.store.tables import Tx, View
 
 

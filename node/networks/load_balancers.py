@@ -6,8 +6,8 @@ from lxdnode.drivers.config import is_true, without_empty
 from lxdnode.drivers.network.external import balancing
 from lxdnode.node.errors import Invalid, NotFound
 from lxdnode.node.networks import forwards
-from lxdnode.node.networks.external.records import LOAD_BALANCERS, LoadBalancer
-from lxdnode.node.networks.records import NETWORKS, OVERLAY
+from lxdnode.node.records.external_addresses import LOAD_BALANCERS, LoadBalancer
+from lxdnode.node.records.networks import NETWORKS, OVERLAY
 from lxdnode.node.store.tables import Tx, View
 
 

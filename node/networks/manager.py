@@ -27,18 +27,18 @@ from lxdnode.drivers.network.port_ranges import parse_port_ranges
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.cluster_resources.reconciler import ResourceReconciler
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
-from lxdnode.node.instances.records import INSTANCES, STATUS, Expanded, expand
 from lxdnode.node.members.db import name_of
 from lxdnode.node.networks import acls, db, forwards, nic_acls, used_by
 from lxdnode.node.networks.external import db as external_db
 from lxdnode.node.networks.fan_names import FanNames
 from lxdnode.node.networks.nic_aliases import BridgeAliases
 from lxdnode.node.networks.overlays import Overlays
-from lxdnode.node.networks.records import ENDPOINTS, FAN_LEASES, FORWARDS, NETWORKS, NOUN, OVERLAY, Network, find_bridge
 from lxdnode.node.networks.repairs import NetworkRepairer
 from lxdnode.node.networks.static_leases import LeaseWriter, StaticLeases
-from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.projects.records import qualify, split_qualified, with_project
+from lxdnode.node.records.instances import INSTANCES, STATUS, Expanded, expand
+from lxdnode.node.records.networks import ENDPOINTS, FAN_LEASES, FORWARDS, NETWORKS, NOUN, OVERLAY, Network, find_bridge
+from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.projects import qualify, split_qualified, with_project
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 from lxdnode.node.trio_util import Sliced

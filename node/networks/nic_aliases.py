@@ -16,9 +16,10 @@ from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import is_set
 from lxdnode.drivers.network.network import Network as Bridge
 from lxdnode.node.errors import Invalid
-from lxdnode.node.instances.records import INSTANCES, ChangedInstances, Devices, Expanded, devices_of, expand
 from lxdnode.node.networks import used_by
-from lxdnode.node.networks.records import (
+from lxdnode.node.networks.static_leases import NetworkLeases
+from lxdnode.node.records.instances import INSTANCES, ChangedInstances, Devices, Expanded, devices_of, expand
+from lxdnode.node.records.networks import (
     FAN_LEASES,
     NETWORKS,
     FanLeases,
@@ -26,7 +27,6 @@ from lxdnode.node.networks.records import (
     alias_error,
     find_nic_network,
 )
-from lxdnode.node.networks.static_leases import NetworkLeases
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
 from lxdnode.node.tasks import Task, Wakeup

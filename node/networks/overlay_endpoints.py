@@ -14,8 +14,8 @@ from lxdnode.drivers.network.overlay import layout
 from lxdnode.drivers.network.overlay.spec import ETHERNET_MTU, Endpoint, Mesh, OffLimits
 from lxdnode.drivers.network.overlay.wireguard import WireGuard
 from lxdnode.node.members.db import is_clustered, members
-from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.networks.records import ENDPOINTS, NETWORKS, OverlayEndpoint
+from lxdnode.node.records.members import MEMBERS
+from lxdnode.node.records.networks import ENDPOINTS, NETWORKS, OverlayEndpoint
 from lxdnode.node.settings.keys import OVERLAY_ENCRYPTION
 from lxdnode.node.settings.settings import value_of
 from lxdnode.node.state import Node

@@ -19,11 +19,11 @@ from lxdnode.drivers.network.overlay.overlay import Overlay
 from lxdnode.drivers.network.overlay.spec import Mesh, OffLimits, Policy, Spec
 from lxdnode.drivers.network.overlay.wireguard import WireGuard
 from lxdnode.node.errors import NotFound, error_message
-from lxdnode.node.members.records import CLUSTERS, MEMBERS, is_witness
 from lxdnode.node.networks import acls, overlay_endpoints
-from lxdnode.node.networks.records import ENDPOINTS, NETWORKS, PORTS, Network, Port, port_key, ports_of
-from lxdnode.node.projects.records import qualify
-from lxdnode.node.settings.records import SETTINGS
+from lxdnode.node.records.members import CLUSTERS, MEMBERS, is_witness
+from lxdnode.node.records.networks import ENDPOINTS, NETWORKS, PORTS, Network, Port, port_key, ports_of
+from lxdnode.node.records.projects import qualify
+from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
 from lxdnode.node.tasks import Task, Wakeup

@@ -19,7 +19,7 @@ from lxdnode.drivers.network.allocation import NONE, eui64
 from lxdnode.drivers.network.keys import is_set
 from lxdnode.drivers.network.overlay.layout import GATEWAY_HWADDR
 from lxdnode.node.errors import AlreadyExists, Invalid
-from lxdnode.node.networks.records import NETWORKS, PORT_CURSORS, PORTS, Network, Port, PortCursor, port_key
+from lxdnode.node.records.networks import NETWORKS, PORT_CURSORS, PORTS, Network, Port, PortCursor, port_key
 from lxdnode.node.store.tables import CLAIMS, Tx, View
 
 _STATEFUL = "ipv6.dhcp.stateful"

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from lxdnode.drivers.config import split_list
 from lxdnode.drivers.devices.device import Device
 from lxdnode.drivers.devices.nic.keys import expand_network
-from lxdnode.node.instances.records import INSTANCES, Expanded, devices_of, expand
-from lxdnode.node.networks.records import Network, network_project
-from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.projects.records import instance_url, profile_url, project_names
+from lxdnode.node.records.instances import INSTANCES, Expanded, devices_of, expand
+from lxdnode.node.records.networks import Network, network_project
+from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.projects import instance_url, profile_url, project_names
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 from lxdnode.node.trio_util import Sliced
 

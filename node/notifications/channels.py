@@ -22,8 +22,8 @@ from lxdnode.drivers.config import (
     without_empty,
 )
 from lxdnode.node.errors import Invalid
-from lxdnode.node.notifications.records import CHANNELS, SEVERITIES, Channel
-from lxdnode.node.store import lifecycle_events
+from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.notifications import CHANNELS, SEVERITIES, Channel
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.fingerprint import fingerprint_of_pem
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from lxdnode.drivers.config import is_true, split_list
 from lxdnode.node.notifications import channels
-from lxdnode.node.notifications.records import RESOLVED, SEVERITIES, Channel, Delivery, Problem
+from lxdnode.node.records.notifications import RESOLVED, SEVERITIES, Channel, Delivery, Problem
 
 KEEP_ENDED = 86400.0
 """Seconds for which an ended problem is kept, and so for which sending it is retried."""

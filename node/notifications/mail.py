@@ -14,7 +14,7 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.http import client
 from lxdnode.node.notifications.channels import setting
 from lxdnode.node.notifications.messages import Message, describe, describe_omitted
-from lxdnode.node.notifications.records import Channel
+from lxdnode.node.records.notifications import Channel
 from lxdnode.node.tls.fingerprint import fingerprint_of
 
 _PORTS = {"starttls": 587, "tls": 465, "none": 25}

@@ -9,7 +9,7 @@ import msgspec
 from lxdnode.node.members.db import is_clustered, name_of
 from lxdnode.node.notifications import channels
 from lxdnode.node.notifications.ledger import key_of
-from lxdnode.node.notifications.records import RESOLVED, SEVERITIES, Channel, Problem, Severity
+from lxdnode.node.records.notifications import RESOLVED, SEVERITIES, Channel, Problem, Severity
 from lxdnode.node.store.tables import View
 from lxdnode.node.timeutil import to_datetime
 

@@ -15,7 +15,7 @@ from lxdnode.node.notifications import channels
 from lxdnode.node.notifications.dispatcher import Dispatcher, Sender
 from lxdnode.node.notifications.ledger import Ledger, key_of
 from lxdnode.node.notifications.quorum import QuorumReporter
-from lxdnode.node.notifications.records import (
+from lxdnode.node.records.notifications import (
     CHANNELS,
     DELIVERIES,
     NO_QUORUM,
@@ -25,7 +25,7 @@ from lxdnode.node.notifications.records import (
     Delivery,
     Problem,
 )
-from lxdnode.node.offsite_backups.records import RECOVERY
+from lxdnode.node.records.offsite_backups import RECOVERY
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Table, Tx
 from lxdnode.node.tasks import Task, Wakeup

@@ -16,7 +16,7 @@ from lxdnode.node.members.db import members, name_of
 from lxdnode.node.notifications import channels
 from lxdnode.node.notifications.dispatcher import Dispatcher, Sender
 from lxdnode.node.notifications.ledger import Ledger
-from lxdnode.node.notifications.records import NO_QUORUM, NO_QUORUM_REMEDY, Problem
+from lxdnode.node.records.notifications import NO_QUORUM, NO_QUORUM_REMEDY, Problem
 from lxdnode.node.state import Node
 
 logger = structlog.get_logger(__name__)

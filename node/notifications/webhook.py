@@ -14,7 +14,7 @@ from lxdnode.node.http import client
 from lxdnode.node.http.proxies import Proxies
 from lxdnode.node.notifications.channels import setting
 from lxdnode.node.notifications.messages import Message
-from lxdnode.node.notifications.records import Channel
+from lxdnode.node.records.notifications import Channel
 
 _RESPONSE_LIMIT = 1 << 20
 

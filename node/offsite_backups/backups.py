@@ -25,7 +25,6 @@ from lxdnode.node.cluster.restore_pools import is_in_state_directory
 from lxdnode.node.errors import Invalid, NodeError, error_message, first_exception
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.images import Images
-from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.offsite_backups import catalog, manifest
 from lxdnode.node.offsite_backups.capture import Captured, CaptureLost, Capturer, Chain
@@ -43,14 +42,15 @@ from lxdnode.node.offsite_backups.manifest import (
     SavedObject,
     SavedPool,
 )
-from lxdnode.node.offsite_backups.records import Backup, InstanceRef, Outcome, Series, VolumeRef, listings, stored_id
 from lxdnode.node.operations import cancellation
 from lxdnode.node.operations.cancellation import OperationCancelled, interruptible, point_of_no_return
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects.limits import disk_limit_key
+from lxdnode.node.records.instances import INSTANCES
+from lxdnode.node.records.offsite_backups import Backup, InstanceRef, Outcome, Series, VolumeRef, listings, stored_id
+from lxdnode.node.records.storage import POOLS
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
-from lxdnode.node.storage.records import POOLS
 from lxdnode.node.storage.transfer import scratch_volume
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.trio_util import Sliced

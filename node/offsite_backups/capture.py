@@ -27,20 +27,20 @@ from lxdnode.node.errors import NodeError, Superseded
 from lxdnode.node.exports.format import to_backup_instance
 from lxdnode.node.instances import intents
 from lxdnode.node.instances.config import volatile
-from lxdnode.node.instances.records import INSTANCES, Expanded, check_created, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes.volume_layout import layout_of, root_volume
 from lxdnode.node.locks import Action, Effect
 from lxdnode.node.offsite_backups.coverage import Subject
 from lxdnode.node.offsite_backups.manifest import GROUP_VERSION, INSTANCE_TREE, Manifest, SavedInstance, SavedVolume
-from lxdnode.node.offsite_backups.records import SCHEDULE
 from lxdnode.node.operations.cancellation import interruptible
-from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.records.instances import INSTANCES, Expanded, check_created, expand
+from lxdnode.node.records.offsite_backups import SCHEDULE
+from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.storage import to_driver_volume
 from lxdnode.node.state import Node
 from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.records import to_driver_volume
 from lxdnode.node.storage.transfer import scratch_volume, temporary_clone
 from lxdnode.node.store.tables import View
 

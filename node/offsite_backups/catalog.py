@@ -12,12 +12,15 @@ import msgspec
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.restic.repository import Snapshot
 from lxdnode.node.errors import Forbidden, NotFound, Superseded, Unavailable, error_message, first_exception
-from lxdnode.node.images.records import IMAGES, image_group
-from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.offsite_backups import manifest, retention
 from lxdnode.node.offsite_backups.jobs import Session
 from lxdnode.node.offsite_backups.manifest import Entry
-from lxdnode.node.offsite_backups.records import (
+from lxdnode.node.offsite_backups.targets import all_series, delete_series, state_of
+from lxdnode.node.operations.cancellation import OperationCancelled, interruptible
+from lxdnode.node.records.images import IMAGES, image_group
+from lxdnode.node.records.instances import INSTANCES
+from lxdnode.node.records.lifecycle_events import url
+from lxdnode.node.records.offsite_backups import (
     BACKUPS,
     JOBS,
     SERIES,
@@ -31,12 +34,9 @@ from lxdnode.node.offsite_backups.records import (
     listings,
     stored_id,
 )
-from lxdnode.node.offsite_backups.targets import all_series, delete_series, state_of
-from lxdnode.node.operations.cancellation import OperationCancelled, interruptible
-from lxdnode.node.projects.records import find_project, names_of_ids, project_id
+from lxdnode.node.records.projects import find_project, names_of_ids, project_id
+from lxdnode.node.records.storage import POOLS, VOLUMES, Volume
 from lxdnode.node.state import Node
-from lxdnode.node.storage.records import POOLS, VOLUMES, Volume
-from lxdnode.node.store.lifecycle_events import url
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View, in_batches
 from lxdnode.node.trio_util import Sliced
 

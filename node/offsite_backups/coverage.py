@@ -11,10 +11,12 @@ import msgspec
 from lxdnode.drivers.storage.snapshot_keys import find_next_due, is_never
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances import groups
-from lxdnode.node.instances.records import INSTANCES, Instance, devices_of, expand, expanded_value, local_instances
 from lxdnode.node.offsite_backups import catalog
 from lxdnode.node.offsite_backups.jobs import running_jobs
-from lxdnode.node.offsite_backups.records import (
+from lxdnode.node.offsite_backups.targets import all_series, state_of
+from lxdnode.node.records.instances import INSTANCES, Instance, devices_of, expand, expanded_value, local_instances
+from lxdnode.node.records.lifecycle_events import url
+from lxdnode.node.records.offsite_backups import (
     SCHEDULE,
     TARGETS,
     Backup,
@@ -25,19 +27,17 @@ from lxdnode.node.offsite_backups.records import (
     Target,
     is_paused,
 )
-from lxdnode.node.offsite_backups.targets import all_series, state_of
-from lxdnode.node.projects.records import (
+from lxdnode.node.records.projects import (
     VOLUMES_FEATURE,
     effective_project,
     project_id,
     project_names,
     project_setting,
 )
+from lxdnode.node.records.storage import POOLS, Volume
 from lxdnode.node.settings.settings import value_of
 from lxdnode.node.state import Node
 from lxdnode.node.storage import disks, volumes_db
-from lxdnode.node.storage.records import POOLS, Volume
-from lxdnode.node.store.lifecycle_events import url
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 from lxdnode.node.trio_util import Sliced
 

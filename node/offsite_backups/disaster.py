@@ -14,17 +14,17 @@ import msgspec
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.node.cluster.recovery import Recovery
 from lxdnode.node.errors import Invalid, NotFound
-from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.members import db as member_db
-from lxdnode.node.members.records import is_witness
 from lxdnode.node.offsite_backups import manifest
 from lxdnode.node.offsite_backups.jobs import Jobs, naming
 from lxdnode.node.offsite_backups.manifest import DATABASE_TREE, FILES_PART, Entry, SavedBackup, SavedCluster
-from lxdnode.node.offsite_backups.records import JOBS, PENDING, RECOVERY, TARGETS, PendingRecovery, Target
 from lxdnode.node.offsite_backups.recovery_plan import Plan, Planner
+from lxdnode.node.records.instances import INSTANCES
+from lxdnode.node.records.members import is_witness
+from lxdnode.node.records.offsite_backups import JOBS, PENDING, RECOVERY, TARGETS, PendingRecovery, Target
+from lxdnode.node.records.storage import POOLS
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
-from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import Tx, View
 
 

@@ -21,11 +21,11 @@ from lxdnode.drivers.restic.repository import Locked, Repository, RepositoryErro
 from lxdnode.node.errors import Invalid, NodeError, NotFound, Unavailable
 from lxdnode.node.http.proxies import Proxies
 from lxdnode.node.members.db import find_member
-from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.offsite_backups.records import JOBS, TARGETS, Job, Purpose, Target, is_paused
 from lxdnode.node.operations import turns
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.records.members import MEMBERS
+from lxdnode.node.records.offsite_backups import JOBS, TARGETS, Job, Purpose, Target, is_paused
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
 

@@ -16,9 +16,9 @@ from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.members.db import name_of
 from lxdnode.node.offsite_backups import catalog, targets
 from lxdnode.node.offsite_backups.jobs import Jobs, Session, check_not_paused, naming
-from lxdnode.node.offsite_backups.records import TARGET_STATES, TARGETS, Target, is_paused
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.records.offsite_backups import TARGET_STATES, TARGETS, Target, is_paused
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.trio_util import Sliced

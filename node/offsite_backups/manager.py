@@ -14,9 +14,7 @@ import trio
 from lxdnode.node.cluster.recovery import Recovery
 from lxdnode.node.errors import NotFound
 from lxdnode.node.images.images import Images
-from lxdnode.node.images.records import IMAGES
 from lxdnode.node.instance_manager import InstanceManager
-from lxdnode.node.instances.records import INSTANCES, expanded_value
 from lxdnode.node.offsite_backups import targets
 from lxdnode.node.offsite_backups.backups import Backups
 from lxdnode.node.offsite_backups.capture import Capturer
@@ -26,20 +24,22 @@ from lxdnode.node.offsite_backups.disaster import DisasterRecovery
 from lxdnode.node.offsite_backups.jobs import Jobs, naming
 from lxdnode.node.offsite_backups.maintenance import Maintenance
 from lxdnode.node.offsite_backups.manifest import SavedBackup
-from lxdnode.node.offsite_backups.records import RECOVERY, SERIES, TARGET_STATES, TARGETS, Outcome, Target, is_paused
 from lxdnode.node.offsite_backups.restore import Restores
 from lxdnode.node.offsite_backups.restore_files import FileRestores
 from lxdnode.node.offsite_backups.restore_plan import RestoreOptions
 from lxdnode.node.offsite_backups.restore_test import COMMAND, TEST_SCHEDULE, TIMEOUT, RestoreTests
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.operations.operations import CANCELLED, Operation, Run
-from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.projects.records import PROJECTS
 from lxdnode.node.reconcile.schedules import Job, JobScheduler
-from lxdnode.node.settings.records import SETTINGS
+from lxdnode.node.records.images import IMAGES
+from lxdnode.node.records.instances import INSTANCES, expanded_value
+from lxdnode.node.records.offsite_backups import RECOVERY, SERIES, TARGET_STATES, TARGETS, Outcome, Target, is_paused
+from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.projects import PROJECTS
+from lxdnode.node.records.settings import SETTINGS
+from lxdnode.node.records.storage import VOLUMES
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.records import VOLUMES
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 from lxdnode.node.tasks import Task
 from lxdnode.node.trio_util import Sliced

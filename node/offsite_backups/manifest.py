@@ -21,11 +21,11 @@ from lxdnode.drivers.restic.repository import Repository, Snapshot
 from lxdnode.drivers.storage.base import ContentType
 from lxdnode.node.errors import NodeError
 from lxdnode.node.exports.format import BackupInstance
-from lxdnode.node.images.records import Image
-from lxdnode.node.instances.records import Config, Devices
-from lxdnode.node.offsite_backups.records import Backup, Kind, Series, listings, position_in_group, stored_id
-from lxdnode.node.profiles.records import Profile
-from lxdnode.node.storage.records import Volume, volume_prefix
+from lxdnode.node.records.images import Image
+from lxdnode.node.records.instances import Config, Devices
+from lxdnode.node.records.offsite_backups import Backup, Kind, Series, listings, position_in_group, stored_id
+from lxdnode.node.records.profiles import Profile
+from lxdnode.node.records.storage import Volume, volume_prefix
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 
 FILE = "manifest.json"

@@ -8,10 +8,10 @@ import msgspec
 from lxdnode.drivers.storage.base import ContentType
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
 from lxdnode.node.images import db as image_db
-from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.members import db as member_db
 from lxdnode.node.offsite_backups.manifest import Entry, SavedCluster, SavedObject, SavedPool
-from lxdnode.node.offsite_backups.records import Backup, Kind
+from lxdnode.node.records.instances import INSTANCES
+from lxdnode.node.records.offsite_backups import Backup, Kind
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.store.tables import View
 

@@ -40,7 +40,6 @@ from lxdnode.node.instance_manager import InstanceManager
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.config import volatile
 from lxdnode.node.instances.db import InstanceSpec
-from lxdnode.node.instances.records import INSTANCES, STATUS, Expanded, expand
 from lxdnode.node.instances.volumes.source import FilesSource
 from lxdnode.node.instances.volumes.volume_layout import root_quota, root_volume
 from lxdnode.node.local_state import StateKind
@@ -61,13 +60,14 @@ from lxdnode.node.operations import cancellation
 from lxdnode.node.operations.cancellation import OperationCancelled, interruptible
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects import restrictions
-from lxdnode.node.projects.records import IMAGES_FEATURE, effective_project
+from lxdnode.node.records.instances import INSTANCES, STATUS, Expanded, expand
+from lxdnode.node.records.projects import IMAGES_FEATURE, effective_project
+from lxdnode.node.records.storage import POOLS, VolumeSnapshot, to_driver_snapshot, to_driver_volume
 from lxdnode.node.sagas import Abandoned, Objects, Progress, Saga
 from lxdnode.node.state import Node
 from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.import_checks import validate_volume
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.records import POOLS, VolumeSnapshot, to_driver_snapshot, to_driver_volume
 from lxdnode.node.storage.transfer import Receiver, keep_disk_attribute, size_of
 from lxdnode.node.storage.volume_copies import CopyTarget, VolumeContent
 from lxdnode.node.storage.volume_snapshots import RestoreIntent

@@ -25,7 +25,6 @@ from lxdnode.drivers.storage.keys import LAST_MAP
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, not_found
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import intents
-from lxdnode.node.instances.records import INSTANCES, Devices, Expanded, expand
 from lxdnode.node.instances.volumes.volume_layout import root_quota, root_volume
 from lxdnode.node.locks import Action, Effect
 from lxdnode.node.offsite_backups.manifest import SavedBackup, SavedInstance
@@ -43,10 +42,11 @@ from lxdnode.node.offsite_backups.restore_plan import (
 )
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.records.instances import INSTANCES, Devices, Expanded, expand
+from lxdnode.node.records.storage import to_driver_volume
 from lxdnode.node.state import Node
 from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.records import to_driver_volume
 from lxdnode.node.storage.transfer import scratch_volume, size_of
 from lxdnode.node.store.tables import View
 

@@ -21,14 +21,14 @@ from lxdnode.node.instances.config import applicability
 from lxdnode.node.instances.config.validation import find_profiles_for_create, missing_networks
 from lxdnode.node.instances.config.volatile import UUID
 from lxdnode.node.instances.db import InstanceSpec
-from lxdnode.node.instances.records import INSTANCES, Expanded, apply_profiles, expand
 from lxdnode.node.members.db import is_clustered, name_of
 from lxdnode.node.offsite_backups.manifest import Manifest, SavedInstance, SavedVolume
-from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects import limits
-from lxdnode.node.projects.records import PROFILES_FEATURE, VOLUMES_FEATURE, effective_project
+from lxdnode.node.records.instances import INSTANCES, Expanded, apply_profiles, expand
+from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.projects import PROFILES_FEATURE, VOLUMES_FEATURE, effective_project
+from lxdnode.node.records.storage import POOLS, Volume, volume_prefix
 from lxdnode.node.storage import disks, volumes_db
-from lxdnode.node.storage.records import POOLS, Volume, volume_prefix
 from lxdnode.node.store.tables import View
 
 Fate = Literal["create", "overwrite", "attach", "create-empty"]

@@ -15,18 +15,18 @@ from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.instance_manager import InstanceManager
 from lxdnode.node.instances.config import applicability
 from lxdnode.node.instances.config.validation import find_profiles_for_create
-from lxdnode.node.instances.records import INSTANCES, apply_profiles, expand
 from lxdnode.node.instances.sessions.execution import CommandRequest, ExecSession
-from lxdnode.node.members.records import settings_of
 from lxdnode.node.offsite_backups import catalog
 from lxdnode.node.offsite_backups.catalog import Found
 from lxdnode.node.offsite_backups.jobs import PROGRESS, Jobs
 from lxdnode.node.offsite_backups.manifest import SavedBackup
-from lxdnode.node.offsite_backups.records import SCHEDULE
 from lxdnode.node.offsite_backups.restore import Restores
 from lxdnode.node.offsite_backups.restore_plan import Plan, PlannedVolume, RestoreOptions
 from lxdnode.node.operations.cancellation import OperationCancelled, interruptible
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.records.instances import INSTANCES, apply_profiles, expand
+from lxdnode.node.records.members import settings_of
+from lxdnode.node.records.offsite_backups import SCHEDULE
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
 

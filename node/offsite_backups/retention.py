@@ -4,8 +4,8 @@ from collections.abc import Iterable
 from datetime import datetime
 
 from lxdnode.drivers.storage.snapshot_keys import local_zone
-from lxdnode.node.offsite_backups.records import Backup, Target
 from lxdnode.node.offsite_backups.targets import setting
+from lxdnode.node.records.offsite_backups import Backup, Target
 
 _PERIODS = {"keep.daily": ("%F", 1), "keep.weekly": ("%G-%V", 7), "keep.monthly": ("%Y-%m", 31)}
 """For each key, the date format that is equal within one period, and the days that a period has at most."""

@@ -9,7 +9,8 @@ from lxdnode.drivers.config import InvalidKey, Key, Table, between, boolean, is_
 from lxdnode.drivers.restic.access import CA_CERTIFICATE, CREDENTIALS, HOST_KEY, REGION, kind_of
 from lxdnode.drivers.storage.snapshot_keys import check_backup_schedule
 from lxdnode.node.errors import Invalid
-from lxdnode.node.offsite_backups.records import (
+from lxdnode.node.records.lifecycle_events import url
+from lxdnode.node.records.offsite_backups import (
     BACKUPS,
     JOBS,
     PENDING,
@@ -21,7 +22,6 @@ from lxdnode.node.offsite_backups.records import (
     Target,
     TargetState,
 )
-from lxdnode.node.store.lifecycle_events import url
 from lxdnode.node.store.tables import Tx, View
 
 _MAX_KEPT = 1000

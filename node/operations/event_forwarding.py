@@ -17,9 +17,9 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.http.websocket_client import upgrade
 from lxdnode.node.members.db import find_member, members, name_of
 from lxdnode.node.members.peers import Peers
-from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.operations.events import Events
 from lxdnode.node.operations.operations import SUCCESS, lost_operation, parse_id
+from lxdnode.node.records.members import MEMBERS
 from lxdnode.node.settings.settings import Settings
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import DEFAULT_PROJECT

@@ -19,10 +19,10 @@ import trio
 from lxdnode.node import budgets
 from lxdnode.node.auth.identity import Caller
 from lxdnode.node.history.history import Gap, History
-from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.operations.visibility import redact_event
-from lxdnode.node.projects.records import project_of_url
+from lxdnode.node.records.members import STANDALONE
+from lxdnode.node.records.projects import project_of_url
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 from lxdnode.raft.fsm.transaction import Event
 from lxdnode.raft.fsm.watch import Change

@@ -26,11 +26,12 @@ from lxdnode.node.errors import (
     not_found,
 )
 from lxdnode.node.http.operation_websockets import OperationWebsockets, new_secret
-from lxdnode.node.members.records import STANDALONE
 from lxdnode.node.operations import cancellation
 from lxdnode.node.operations.journal import Entry, Journal
 from lxdnode.node.operations.turns import Turns, is_client_restricted
-from lxdnode.node.store import follow_ups, lifecycle_events
+from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.members import STANDALONE
+from lxdnode.node.store import follow_ups
 from lxdnode.node.store.store import in_doubt
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 

@@ -20,7 +20,7 @@ from lxdnode.drivers.cpu_work import origin
 from lxdnode.node import locks
 from lxdnode.node.errors import OverBudget
 from lxdnode.node.operations.cancellation import interruptible
-from lxdnode.node.projects.records import find_project
+from lxdnode.node.records.projects import find_project
 from lxdnode.node.store.tables import View
 
 

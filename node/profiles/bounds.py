@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from itertools import chain
 
 from lxdnode.node.errors import Invalid
-from lxdnode.node.profiles.records import Profile
+from lxdnode.node.records.profiles import Profile
 
 KEYS = "configuration keys"
 TEXT = "characters of configuration"

@@ -13,13 +13,13 @@ from lxdnode.drivers.devices.registry import root_disk, validate_devices, withou
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.network import acl
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
-from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS, validate_config
-from lxdnode.node.instances.records import INSTANCES, Instance, expand, profile_users
-from lxdnode.node.networks.records import alias_error, find_network, find_nic_network, get_acl
 from lxdnode.node.profiles import bounds
-from lxdnode.node.profiles.records import DEFAULT, KIND, PROFILES, Profile
-from lxdnode.node.projects.records import NETWORKS_FEATURE, PROFILES_FEATURE, check_has_feature, get_project
-from lxdnode.node.storage.records import POOLS
+from lxdnode.node.records.instance_keys import INSTANCE_KEYS, validate_config
+from lxdnode.node.records.instances import INSTANCES, Instance, expand, profile_users
+from lxdnode.node.records.networks import alias_error, find_network, find_nic_network, get_acl
+from lxdnode.node.records.profiles import DEFAULT, KIND, PROFILES, Profile
+from lxdnode.node.records.projects import NETWORKS_FEATURE, PROFILES_FEATURE, check_has_feature, get_project
+from lxdnode.node.records.storage import POOLS
 from lxdnode.node.store.tables import Tx, View
 
 Devices = Mapping[str, Mapping[str, str]]

@@ -16,7 +16,10 @@ from lxdnode.drivers.instance_type import label
 from lxdnode.drivers.network import fan
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.http.destinations import DestinationFilter, Subnet
-from lxdnode.node.instances.records import (
+from lxdnode.node.members.db import members
+from lxdnode.node.projects.restrictions import is_restricted
+from lxdnode.node.records.external_addresses import LOAD_BALANCERS
+from lxdnode.node.records.instances import (
     INSTANCES,
     STATUS,
     Devices,
@@ -26,12 +29,9 @@ from lxdnode.node.instances.records import (
     devices_of,
     profile_users,
 )
-from lxdnode.node.members.db import members
-from lxdnode.node.networks.external.records import LOAD_BALANCERS
-from lxdnode.node.networks.records import FORWARDS, NETWORKS, OVERLAY, is_on_overlay
-from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.projects.records import ALLOCATION_LOCKS, PROJECTS, find_project
-from lxdnode.node.projects.restrictions import is_restricted
+from lxdnode.node.records.networks import FORWARDS, NETWORKS, OVERLAY, is_on_overlay
+from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.projects import ALLOCATION_LOCKS, PROJECTS, find_project
 from lxdnode.node.store.tables import REFS, Marker, Tx, View
 
 _IP_KEYS = ("ipv4.address", "ipv6.address", "ipv4.routes", "ipv6.routes")

@@ -11,10 +11,6 @@ from collections.abc import Iterable
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.instance_type import CONTAINER, label
 from lxdnode.node.errors import Forbidden, Invalid
-from lxdnode.node.images.records import IMAGES
-from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS, Config, Devices, Expanded, apply_profiles, expand
-from lxdnode.node.networks.records import ACLS, NETWORKS
-from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects import (
     addresses,
     external_addresses,
@@ -24,7 +20,11 @@ from lxdnode.node.projects import (
     restrictions,
     trash,
 )
-from lxdnode.node.projects.records import (
+from lxdnode.node.records.images import IMAGES
+from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, Config, Devices, Expanded, apply_profiles, expand
+from lxdnode.node.records.networks import ACLS, NETWORKS
+from lxdnode.node.records.profiles import PROFILES, Profile
+from lxdnode.node.records.projects import (
     ALLOCATION_LOCKS,
     HELD_ALLOCATIONS,
     PROJECTS,
@@ -33,7 +33,7 @@ from lxdnode.node.projects.records import (
     find_project,
     project_id,
 )
-from lxdnode.node.storage.records import POOLS, VOLUMES, custom_volumes
+from lxdnode.node.records.storage import POOLS, VOLUMES, custom_volumes
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Marker, Tx, View
 
 _LIMIT_ERRORS = {

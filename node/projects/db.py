@@ -10,15 +10,16 @@ import msgspec
 from lxdnode.drivers.config import InvalidKey, split_list, without_empty
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, error_context
-from lxdnode.node.images.records import IMAGES, REGISTRIES, image_group
-from lxdnode.node.instances.records import INSTANCES, PLACEMENT_GROUPS
-from lxdnode.node.members.records import CLUSTER_GROUPS, DEFAULT_GROUP
-from lxdnode.node.networks.records import ACLS, NETWORKS
-from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE
-from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects import limits, restrictions
 from lxdnode.node.projects.keys import FEATURES, PROJECT_KEYS
-from lxdnode.node.projects.records import (
+from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.images import IMAGES, REGISTRIES, image_group
+from lxdnode.node.records.instances import INSTANCES, PLACEMENT_GROUPS
+from lxdnode.node.records.members import CLUSTER_GROUPS, DEFAULT_GROUP
+from lxdnode.node.records.networks import ACLS, NETWORKS
+from lxdnode.node.records.profiles import DEFAULT as DEFAULT_PROFILE
+from lxdnode.node.records.profiles import PROFILES, Profile
+from lxdnode.node.records.projects import (
     ALLOCATION_LOCKS,
     KIND,
     NETWORKS_FEATURE,
@@ -31,8 +32,7 @@ from lxdnode.node.projects.records import (
     project_id,
     with_project,
 )
-from lxdnode.node.storage.records import POOLS, custom_volume_url, custom_volumes
-from lxdnode.node.store import lifecycle_events
+from lxdnode.node.records.storage import POOLS, custom_volume_url, custom_volumes
 from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Tx, View, names_group
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9.-]{0,62}")

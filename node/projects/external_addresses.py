@@ -5,10 +5,10 @@ from ipaddress import ip_address
 
 from lxdnode.drivers.config import split_list
 from lxdnode.node.errors import Forbidden, Invalid
-from lxdnode.node.networks.external.records import HOLDINGS, services
 from lxdnode.node.projects.keys import ADDRESS_LIMIT, RESTRICTED_ADDRESS_LIMIT, SUBNETS, parse_granted_subnet
-from lxdnode.node.projects.records import PROJECTS, Project, find_project
 from lxdnode.node.projects.restrictions import is_restricted
+from lxdnode.node.records.external_addresses import HOLDINGS, services
+from lxdnode.node.records.projects import PROJECTS, Project, find_project
 from lxdnode.node.store.tables import Tx
 
 

@@ -12,11 +12,11 @@ from lxdnode.drivers.config import format_size, parse_integer, parse_size
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.instance_type import VIRTUAL_MACHINE, label
 from lxdnode.node.errors import Forbidden
-from lxdnode.node.images.records import IMAGES, image_group
-from lxdnode.node.instances.records import INSTANCES, Config, Expanded, Instance, InstanceIndex, expand
-from lxdnode.node.networks.records import NETWORKS
-from lxdnode.node.projects.records import HELD_ALLOCATIONS, Project, find_project
-from lxdnode.node.storage.records import POOLS, VOLUMES, Volume, custom_volume_ids
+from lxdnode.node.records.images import IMAGES, image_group
+from lxdnode.node.records.instances import INSTANCES, Config, Expanded, Instance, InstanceIndex, expand
+from lxdnode.node.records.networks import NETWORKS
+from lxdnode.node.records.projects import HELD_ALLOCATIONS, Project, find_project
+from lxdnode.node.records.storage import POOLS, VOLUMES, Volume, custom_volume_ids
 from lxdnode.node.store.tables import View
 
 DISK = "limits.disk"

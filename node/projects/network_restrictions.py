@@ -10,10 +10,10 @@ import msgspec
 from lxdnode.drivers.config import split_list
 from lxdnode.drivers.network import acl
 from lxdnode.node.errors import Forbidden
-from lxdnode.node.networks.records import ACLS, NETWORKS, Acl, Network
 from lxdnode.node.projects.keys import RESTRICTED_NETWORKS
-from lxdnode.node.projects.records import NETWORKS_FEATURE, Project
 from lxdnode.node.projects.restrictions import MAX_ACLS, allows_network, is_restricted
+from lxdnode.node.records.networks import ACLS, NETWORKS, Acl, Network
+from lxdnode.node.records.projects import NETWORKS_FEATURE, Project
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 
 _MAX_VALUE_LENGTH = 1024

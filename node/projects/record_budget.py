@@ -7,14 +7,14 @@ from typing import Any
 from lxdnode.drivers.config import format_size, parse_size
 from lxdnode.node.budgets import RECORDS, Budget
 from lxdnode.node.errors import Forbidden
-from lxdnode.node.images.records import ALIASES, IMAGES, REGISTRIES, image_group
-from lxdnode.node.instances.records import BACKUPS, INSTANCES, PLACEMENT_GROUPS, SNAPSHOTS, STATUS, InstanceIndex
-from lxdnode.node.networks.external.records import LOAD_BALANCERS
-from lxdnode.node.networks.records import ACLS, FORWARDS, NETWORKS
-from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.projects.records import ALLOCATION_LOCKS, find_project, project_id
 from lxdnode.node.projects.restrictions import is_restricted
-from lxdnode.node.storage.records import POOLS, VOLUME_BACKUPS, VOLUME_SNAPSHOTS, VOLUMES, custom_volume_ids
+from lxdnode.node.records.external_addresses import LOAD_BALANCERS
+from lxdnode.node.records.images import ALIASES, IMAGES, REGISTRIES, image_group
+from lxdnode.node.records.instances import BACKUPS, INSTANCES, PLACEMENT_GROUPS, SNAPSHOTS, STATUS, InstanceIndex
+from lxdnode.node.records.networks import ACLS, FORWARDS, NETWORKS
+from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.projects import ALLOCATION_LOCKS, find_project, project_id
+from lxdnode.node.records.storage import POOLS, VOLUME_BACKUPS, VOLUME_SNAPSHOTS, VOLUMES, custom_volume_ids
 from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Marker, Table, Tx, View, names_group
 from lxdnode.raft.fsm.state import RawRecord
 

@@ -19,17 +19,17 @@ from lxdnode.drivers.network import acl
 from lxdnode.drivers.storage.keys import without_unsafe_options
 from lxdnode.drivers.storage.snapshot_keys import is_never
 from lxdnode.node.errors import Forbidden
-from lxdnode.node.instances.config.instance_keys import DEFAULT_FAILOVER_INTERVAL
 from lxdnode.node.members.db import is_clustered
-from lxdnode.node.members.records import settings_of
-from lxdnode.node.networks.records import (
+from lxdnode.node.projects.keys import PROJECT_KEYS, parse_id_ranges
+from lxdnode.node.records.instance_keys import DEFAULT_FAILOVER_INTERVAL
+from lxdnode.node.records.members import settings_of
+from lxdnode.node.records.networks import (
     OVERLAY,
     find_network_id,
     find_nic_network,
     network_project,
 )
-from lxdnode.node.projects.keys import PROJECT_KEYS, parse_id_ranges
-from lxdnode.node.projects.records import Project, find_project
+from lxdnode.node.records.projects import Project, find_project
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 
 LOWLEVEL, _VM_LOWLEVEL = "restricted.containers.lowlevel", "restricted.virtual-machines.lowlevel"

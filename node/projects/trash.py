@@ -21,9 +21,11 @@ from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.keys import expiry_time
 from lxdnode.node.budgets import RECORDS
 from lxdnode.node.errors import Invalid, NotFound
-from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS, Instance, InstanceIndex, Status
 from lxdnode.node.projects import limits, record_budget
-from lxdnode.node.projects.records import (
+from lxdnode.node.projects.restrictions import is_restricted
+from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, Instance, InstanceIndex, Status
+from lxdnode.node.records.projects import (
     PROJECTS,
     find_project,
     get_project,
@@ -32,10 +34,7 @@ from lxdnode.node.projects.records import (
     project_setting,
     qualify,
 )
-from lxdnode.node.projects.restrictions import is_restricted
-from lxdnode.node.settings.keys import TRASH_RETENTION
-from lxdnode.node.settings.settings import value_of
-from lxdnode.node.storage.records import (
+from lxdnode.node.records.storage import (
     POOLS,
     VOLUME_SNAPSHOTS,
     VOLUMES,
@@ -44,7 +43,8 @@ from lxdnode.node.storage.records import (
     to_driver_snapshot,
     volume_prefix,
 )
-from lxdnode.node.store import lifecycle_events
+from lxdnode.node.settings.keys import TRASH_RETENTION
+from lxdnode.node.settings.settings import value_of
 from lxdnode.node.store.tables import Record, Table, Tx, View, in_batches
 
 EntryType = Literal["instance", "volume"]

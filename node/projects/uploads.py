@@ -8,7 +8,7 @@ from lxdnode.drivers.config import format_size
 from lxdnode.node.budgets import current_account
 from lxdnode.node.errors import TooLarge
 from lxdnode.node.projects import limits, restrictions
-from lxdnode.node.projects.records import find_project
+from lxdnode.node.records.projects import find_project
 from lxdnode.node.store.tables import View
 
 _received = Counter[str]()

@@ -14,8 +14,8 @@ from typing import NamedTuple, Protocol
 import trio
 
 from lxdnode.node.errors import NotFound, Superseded
-from lxdnode.node.instances.records import OWN_TABLES, owners
 from lxdnode.node.operations import turns
+from lxdnode.node.records.instances import OWN_TABLES, owners
 from lxdnode.node.state import Node
 from lxdnode.node.tasks import Task, Wakeup
 from lxdnode.node.work_queue import JobKind

@@ -6,14 +6,14 @@ from typing import Protocol
 import structlog
 import trio
 
-from lxdnode.node.acme.records import ACME_CERTIFICATES, CURRENT
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.members import db as member_db
-from lxdnode.node.members.records import CLUSTERS, Member
 from lxdnode.node.reconcile.loop import Reconciler
+from lxdnode.node.records.acme import ACME_CERTIFICATES, CURRENT
+from lxdnode.node.records.members import CLUSTERS, Member
+from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.settings.db import listen_addresses
 from lxdnode.node.settings.keys import ADDRESS_KEYS
-from lxdnode.node.settings.records import SETTINGS
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls import keypair

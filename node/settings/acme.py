@@ -5,8 +5,8 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from lxdnode.drivers.config import is_true
-from lxdnode.node.acme.records import ACME_ACCOUNTS, ACME_CERTIFICATES, CURRENT, Account
 from lxdnode.node.errors import Invalid
+from lxdnode.node.records.acme import ACME_ACCOUNTS, ACME_CERTIFICATES, CURRENT, Account
 from lxdnode.node.settings import acme_keys as keys
 from lxdnode.node.settings.settings import value_of
 from lxdnode.node.store.tables import Tx, View

@@ -5,9 +5,9 @@ from collections.abc import Callable, Collection, Mapping
 from urllib.parse import urlsplit
 
 from lxdnode.node.errors import Invalid
+from lxdnode.node.records.settings import SECRET_GROUP, SETTINGS, Setting
 from lxdnode.node.settings.keys import LOGIN_SECRET
 from lxdnode.node.settings.oidc import LOOPBACK_HOSTS
-from lxdnode.node.settings.records import SECRET_GROUP, SETTINGS, Setting
 from lxdnode.node.store.tables import Tx, View
 
 KEYS = frozenset("candid.api.url candid.api.key candid.domains candid.expiry core.macaroon.endpoint".split())

@@ -4,6 +4,8 @@ from collections.abc import Mapping
 
 from lxdnode.drivers.config import HIDDEN, InvalidKey
 from lxdnode.node.errors import Invalid
+from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.settings import SETTINGS, Setting
 from lxdnode.node.settings import acme, candid
 from lxdnode.node.settings.keys import (
     ADDRESS,
@@ -17,9 +19,7 @@ from lxdnode.node.settings.keys import (
     is_wildcard,
     normalise,
 )
-from lxdnode.node.settings.records import SETTINGS, Setting
 from lxdnode.node.settings.settings import effective, group_of
-from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Tx
 
 Values = Mapping[str, object]

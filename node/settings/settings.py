@@ -1,9 +1,9 @@
 """Read a member's effective server configuration from the local database."""
 
 from lxdnode.drivers.config import Key, is_true
-from lxdnode.node.projects.records import project_setting
+from lxdnode.node.records.projects import project_setting
+from lxdnode.node.records.settings import CLUSTER, CLUSTER_EXTRA, SETTINGS, member_group
 from lxdnode.node.settings.keys import ADDRESS, CLUSTER_ADDRESS, EXTRA_KEYS, METRICS_ADDRESS, SERVER_KEYS
-from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SETTINGS, member_group
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import View
 

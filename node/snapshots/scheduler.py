@@ -17,9 +17,12 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import snapshot_keys
 from lxdnode.node.errors import NodeError, Superseded, Unavailable
 from lxdnode.node.exports.manager import Backups
-from lxdnode.node.failover.records import pending_handover
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.instances.records import (
+from lxdnode.node.locks import Action
+from lxdnode.node.projects import restrictions
+from lxdnode.node.reconcile.schedules import CLOCK_ERROR, Job, JobScheduler, first_expiry
+from lxdnode.node.records.failover import pending_handover
+from lxdnode.node.records.instances import (
     BACKUPS,
     INSTANCES,
     OWN_TABLES,
@@ -32,11 +35,8 @@ from lxdnode.node.instances.records import (
     expand,
     local_instances,
 )
-from lxdnode.node.locks import Action
-from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.projects import restrictions
-from lxdnode.node.projects.records import PROJECTS
-from lxdnode.node.reconcile.schedules import CLOCK_ERROR, Job, JobScheduler, first_expiry
+from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.projects import PROJECTS
 from lxdnode.node.snapshots.manager import Snapshots
 from lxdnode.node.state import Node
 from lxdnode.node.storage import backup_db

@@ -8,10 +8,10 @@ from typing import Generic, TypeVar
 import msgspec
 
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
-from lxdnode.node.instances.records import BACKUPS, INSTANCES, Backup, Instance, check_created
 from lxdnode.node.projects import restrictions
+from lxdnode.node.records.instances import BACKUPS, INSTANCES, Backup, Instance, check_created
+from lxdnode.node.records.storage import VOLUME_BACKUPS, Volume, VolumeBackup
 from lxdnode.node.storage import volumes_db
-from lxdnode.node.storage.records import VOLUME_BACKUPS, Volume, VolumeBackup
 from lxdnode.node.store.tables import Table, Tx, View
 
 B = TypeVar("B", Backup, VolumeBackup)

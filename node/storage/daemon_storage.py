@@ -10,12 +10,12 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.relocation import relocate
 from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.records.storage import POOLS, VOLUME_SNAPSHOTS, VOLUMES, to_driver_volume
 from lxdnode.node.settings.keys import DAEMON_STORAGE
 from lxdnode.node.settings.settings import value_of
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.pools import Pools
-from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES, to_driver_volume
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx
 
 logger = structlog.get_logger(__name__)

@@ -12,12 +12,12 @@ from lxdnode.drivers.devices.disk import attaches_volume, renamed_source, subpat
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Invalid, NodeError, NotFound
-from lxdnode.node.instances.records import INSTANCES, Expanded, InstanceIndex, expand, profile_users
 from lxdnode.node.locks import Action, Locks
 from lxdnode.node.members.db import name_of
-from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.records.instances import INSTANCES, Expanded, InstanceIndex, expand, profile_users
+from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.storage import KIND, POOLS
 from lxdnode.node.storage import volumes_db
-from lxdnode.node.storage.records import KIND, POOLS
 from lxdnode.node.store.tables import View
 
 

@@ -9,12 +9,12 @@ from lxdnode.drivers.storage.base import ImageContent, Kind, Volume
 from lxdnode.drivers.storage.block_volume_files import capacity_for
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.images import Images
-from lxdnode.node.images.records import IMAGES
 from lxdnode.node.reconcile.loop import Reconciler
+from lxdnode.node.records.images import IMAGES
+from lxdnode.node.records.storage import POOLS
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.pools import Pools
-from lxdnode.node.storage.records import POOLS
 from lxdnode.node.storage.volumes import Volumes
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 

@@ -16,14 +16,15 @@ from lxdnode.drivers.storage.stream_format import Subvolume
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.images import Images
-from lxdnode.node.images.records import IMAGES, image_group
-from lxdnode.node.instances.records import Instance
 from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.members.db import name_of
 from lxdnode.node.migration_protocol.session import Sink
 from lxdnode.node.projects import limits, trash
-from lxdnode.node.projects.records import qualify, split_qualified
 from lxdnode.node.reconcile.loop import Reconciler
+from lxdnode.node.records.images import IMAGES, image_group
+from lxdnode.node.records.instances import Instance
+from lxdnode.node.records.projects import qualify, split_qualified
+from lxdnode.node.records.storage import KIND, POOLS, VOLUMES, Pool, to_driver_volume
 from lxdnode.node.state import Node
 from lxdnode.node.storage import backup_db, transfer, volumes_db
 from lxdnode.node.storage.daemon_storage import DaemonStorage
@@ -33,7 +34,6 @@ from lxdnode.node.storage.instance_snapshots import SnapshotVolumes, instance_vo
 from lxdnode.node.storage.optimized_transfer import OptimizedTransfer
 from lxdnode.node.storage.pool_health import PoolHealth
 from lxdnode.node.storage.pools import Pools, recover_volume_rename
-from lxdnode.node.storage.records import KIND, POOLS, VOLUMES, Pool, to_driver_volume
 from lxdnode.node.storage.shared_pools import SharedPools
 from lxdnode.node.storage.usage_monitor import UsageMonitor
 from lxdnode.node.storage.volume_backups import VolumeBackups

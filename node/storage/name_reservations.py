@@ -9,9 +9,9 @@ import msgspec
 
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import AlreadyExists, NodeError
-from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.projects import trash
-from lxdnode.node.storage.records import VOLUMES, Pool, Volume, name_index
+from lxdnode.node.records.members import MEMBERS
+from lxdnode.node.records.storage import VOLUMES, Pool, Volume, name_index
 from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Tx, View, names_group
 
 _RESERVED_NAME_BY_ID = "waiting-volume"

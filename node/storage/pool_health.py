@@ -5,10 +5,10 @@ import errno
 import structlog
 import trio
 
+from lxdnode.node.records.storage import POOLS, Pool
 from lxdnode.node.settings.keys import HEALING_BOOT_GRACE
 from lxdnode.node.state import Node
 from lxdnode.node.storage.pools import Pools
-from lxdnode.node.storage.records import POOLS, Pool
 
 logger = structlog.get_logger(__name__)
 

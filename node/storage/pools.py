@@ -22,10 +22,10 @@ from lxdnode.node.cluster_resources.reconciler import ResourceReconciler
 from lxdnode.node.errors import NodeError
 from lxdnode.node.members.db import check_not_witness
 from lxdnode.node.projects import trash
+from lxdnode.node.records.storage import NOUN, POOLS, RECOVER, Pool, Volume, to_driver_volume
 from lxdnode.node.state import Node
 from lxdnode.node.storage import recovery_files
 from lxdnode.node.storage.disk_limits import DiskLimit
-from lxdnode.node.storage.records import NOUN, POOLS, RECOVER, Pool, Volume, to_driver_volume
 from lxdnode.node.store.tables import View
 
 logger = structlog.get_logger(__name__)

@@ -11,10 +11,10 @@ from lxdnode.drivers.storage.base import FILES
 from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError
 from lxdnode.node.members.db import is_clustered
-from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.projects.records import qualify
+from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.projects import qualify
+from lxdnode.node.records.storage import KIND, NOUN, POOLS, VOLUMES, Pool
 from lxdnode.node.storage import volumes_db
-from lxdnode.node.storage.records import KIND, NOUN, POOLS, VOLUMES, Pool
 from lxdnode.node.store.tables import Tx, View
 
 

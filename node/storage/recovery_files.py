@@ -18,8 +18,8 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import DIRECTORIES, Kind, is_directory
 from lxdnode.drivers.storage.base import Volume as HostVolume
+from lxdnode.node.records.storage import Pool, Volume, VolumeSnapshot, to_driver_snapshot
 from lxdnode.node.storage import volume_backup_format
-from lxdnode.node.storage.records import Pool, Volume, VolumeSnapshot, to_driver_snapshot
 
 _METADATA = "custom-metadata"
 _MAX_SIZE = 16 << 20

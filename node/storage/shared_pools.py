@@ -23,10 +23,10 @@ from lxdnode.drivers.storage.registry import find
 from lxdnode.node.errors import NodeError
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import is_clustered
+from lxdnode.node.records.storage import KIND, NOUN, POOLS, RECOVER, Pool, to_driver_volume
 from lxdnode.node.state import Node
 from lxdnode.node.storage import disks, pools_db, recovery_files, volumes_db
 from lxdnode.node.storage.pools import Pools
-from lxdnode.node.storage.records import KIND, NOUN, POOLS, RECOVER, Pool, to_driver_volume
 from lxdnode.node.storage.volume_snapshots import check_no_pending_shift, is_being_restored
 from lxdnode.node.store.tables import Tx
 

@@ -14,9 +14,9 @@ from lxdnode.drivers.storage.block_volume_files import size_of
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
 from lxdnode.node.errors import AlreadyExists, Invalid, NotFound, not_found
 from lxdnode.node.projects import restrictions
+from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.storage import KIND, VOLUME_SNAPSHOTS, VOLUMES, Volume, VolumeSnapshot
 from lxdnode.node.storage import volumes_db
-from lxdnode.node.storage.records import KIND, VOLUME_SNAPSHOTS, VOLUMES, Volume, VolumeSnapshot
-from lxdnode.node.store import lifecycle_events
 from lxdnode.node.store.tables import Tx, View
 
 

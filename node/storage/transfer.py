@@ -26,9 +26,9 @@ from lxdnode.drivers.storage.base import SCRATCH, Driver, Freezer, Kind, Streami
 from lxdnode.drivers.storage.keys import QUOTA_DRIVERS
 from lxdnode.drivers.storage.refresh import Stage, Transfer
 from lxdnode.drivers.storage.rsync import Destination
-from lxdnode.node.instances.records import Snapshot
+from lxdnode.node.records.instances import Snapshot
+from lxdnode.node.records.storage import VolumeSnapshot
 from lxdnode.node.storage.disk_limits import TRANSFER_QUOTA_FACTOR
-from lxdnode.node.storage.records import VolumeSnapshot
 from lxdnode.node.trio_util import run_until
 
 S = TypeVar("S", Snapshot, VolumeSnapshot)

@@ -9,11 +9,11 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError, error_message
 from lxdnode.node.local_state import StateKind
 from lxdnode.node.projects import trash
-from lxdnode.node.projects.records import PROJECTS
 from lxdnode.node.projects.trash import TRASH, Entry, volumes_of
+from lxdnode.node.records.projects import PROJECTS
+from lxdnode.node.records.storage import POOLS
 from lxdnode.node.state import Node
 from lxdnode.node.storage.pools import Pools, recover_volume_rename
-from lxdnode.node.storage.records import POOLS
 from lxdnode.node.storage.volume_snapshots import SHIFTS, ShiftIntent
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.trio_util import Sliced

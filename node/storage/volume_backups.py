@@ -26,11 +26,7 @@ from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.migration_protocol.messages import MAX_SNAPSHOTS
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
-from lxdnode.node.state import Node
-from lxdnode.node.storage import backup_db, snapshots_db, volume_backup_format, volumes_db
-from lxdnode.node.storage.direct_backup import check_streamable
-from lxdnode.node.storage.optimized_transfer import OptimizedTransfer
-from lxdnode.node.storage.records import (
+from lxdnode.node.records.storage import (
     POOLS,
     VOLUME_BACKUPS,
     Volume,
@@ -41,6 +37,10 @@ from lxdnode.node.storage.records import (
     volume_backup_path,
     volume_prefix,
 )
+from lxdnode.node.state import Node
+from lxdnode.node.storage import backup_db, snapshots_db, volume_backup_format, volumes_db
+from lxdnode.node.storage.direct_backup import check_streamable
+from lxdnode.node.storage.optimized_transfer import OptimizedTransfer
 from lxdnode.node.storage.transfer import Receiver, TarballSource, size_of
 from lxdnode.node.storage.volume_backup_format import VolumeIndex
 from lxdnode.node.storage.volume_copies import CopyTarget, VolumeContent, VolumeCopies

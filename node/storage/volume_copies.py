@@ -20,10 +20,7 @@ from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.errors import Invalid, Superseded, not_found
 from lxdnode.node.locks import Action
 from lxdnode.node.operations.cancellation import OperationCancelled, interruptible, point_of_no_return
-from lxdnode.node.state import Node
-from lxdnode.node.storage import snapshots_db, transfer, volumes_db
-from lxdnode.node.storage.pools import Pools
-from lxdnode.node.storage.records import (
+from lxdnode.node.records.storage import (
     POOLS,
     VOLUMES,
     Volume,
@@ -32,6 +29,9 @@ from lxdnode.node.storage.records import (
     to_driver_volume,
     volume_prefix,
 )
+from lxdnode.node.state import Node
+from lxdnode.node.storage import snapshots_db, transfer, volumes_db
+from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.volume_snapshots import CheckIdle, RestoreIntent
 from lxdnode.node.storage.volumes import Volumes
 from lxdnode.node.store.tables import Tx, View

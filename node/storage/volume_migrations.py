@@ -33,9 +33,9 @@ from lxdnode.node.migration_protocol.session import (
     wait_connected,
 )
 from lxdnode.node.operations.cancellation import interruptible
+from lxdnode.node.records.storage import POOLS, Volume, VolumeSnapshot, to_driver_snapshot, to_driver_volume
 from lxdnode.node.state import Node
 from lxdnode.node.storage import snapshots_db, volumes_db
-from lxdnode.node.storage.records import POOLS, Volume, VolumeSnapshot, to_driver_snapshot, to_driver_volume
 from lxdnode.node.storage.transfer import Receiver, size_of, updates_in_place
 from lxdnode.node.storage.volume_copies import CopySource, CopyTarget, VolumeContent, VolumeCopies
 from lxdnode.node.storage.volume_snapshots import VolumeSnapshots

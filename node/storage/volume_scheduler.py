@@ -12,11 +12,11 @@ import msgspec
 from lxdnode.drivers.storage import snapshot_keys
 from lxdnode.node.local_state import StateKind
 from lxdnode.node.projects import restrictions
-from lxdnode.node.projects.records import PROJECTS
 from lxdnode.node.reconcile.schedules import CLOCK_ERROR, Job, JobScheduler, first_expiry
+from lxdnode.node.records.projects import PROJECTS
+from lxdnode.node.records.storage import POOLS, VOLUME_SNAPSHOTS, VOLUMES, Volume
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
-from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES, Volume
 from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
 from lxdnode.node.trio_util import Sliced
 

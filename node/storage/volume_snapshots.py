@@ -25,14 +25,11 @@ from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, local_zone, snapshot_name
 from lxdnode.node.errors import NodeError, NotFound, Superseded, TooLarge
-from lxdnode.node.failover.records import is_volume_handed_over
 from lxdnode.node.local_state import LocalState, StateKind, log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.projects import trash
-from lxdnode.node.state import Node
-from lxdnode.node.storage import snapshots_db, volumes_db
-from lxdnode.node.storage.pools import Pools, apply_size
-from lxdnode.node.storage.records import (
+from lxdnode.node.records.failover import is_volume_handed_over
+from lxdnode.node.records.storage import (
     POOLS,
     VOLUME_SNAPSHOTS,
     Volume,
@@ -40,6 +37,9 @@ from lxdnode.node.storage.records import (
     to_driver_snapshot,
     to_driver_volume,
 )
+from lxdnode.node.state import Node
+from lxdnode.node.storage import snapshots_db, volumes_db
+from lxdnode.node.storage.pools import Pools, apply_size
 from lxdnode.node.store.tables import Tx, View
 
 CheckIdle = Callable[[str], None]

@@ -25,10 +25,7 @@ from lxdnode.node.members.db import find_member
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.projects import limits, restrictions, trash
 from lxdnode.node.reconcile.loop import Reconciler
-from lxdnode.node.state import Node
-from lxdnode.node.storage import disks, name_reservations, volumes_db
-from lxdnode.node.storage.pools import Pools, apply_size, recover_volume_rename
-from lxdnode.node.storage.records import (
+from lxdnode.node.records.storage import (
     POOLS,
     VOLUME_BACKUPS,
     VOLUME_SNAPSHOTS,
@@ -39,6 +36,9 @@ from lxdnode.node.storage.records import (
     volume_backup_path,
     volume_prefix,
 )
+from lxdnode.node.state import Node
+from lxdnode.node.storage import disks, name_reservations, volumes_db
+from lxdnode.node.storage.pools import Pools, apply_size, recover_volume_rename
 from lxdnode.node.storage.trash_volumes import TrashVolumes
 from lxdnode.node.storage.volume_snapshots import FILE_INTENTS, VolumeSnapshots
 from lxdnode.node.store.tables import Tx

@@ -15,12 +15,12 @@ from lxdnode.drivers.storage.base import ContentType
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, not_found
 from lxdnode.node.images import db as image_db
-from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS, STOPPED, Instance, expand
-from lxdnode.node.instances.records import KIND as CONTAINER
 from lxdnode.node.members.db import check_not_witness
-from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.projects import trash
-from lxdnode.node.projects.records import (
+from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, STOPPED, Instance, expand
+from lxdnode.node.records.instances import KIND as CONTAINER
+from lxdnode.node.records.profiles import PROFILES, Profile
+from lxdnode.node.records.projects import (
     VOLUMES_FEATURE,
     check_has_feature,
     effective_project,
@@ -28,8 +28,7 @@ from lxdnode.node.projects.records import (
     profile_url,
     with_project,
 )
-from lxdnode.node.storage import name_reservations
-from lxdnode.node.storage.records import (
+from lxdnode.node.records.storage import (
     KIND,
     POOLS,
     VOLUME_BACKUPS,
@@ -42,6 +41,7 @@ from lxdnode.node.storage.records import (
     to_driver_snapshot,
     to_driver_volume,
 )
+from lxdnode.node.storage import name_reservations
 from lxdnode.node.store.tables import Tx, View
 
 ALREADY_EXISTS = "Volume by that name already exists"

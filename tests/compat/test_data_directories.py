@@ -20,9 +20,9 @@ from lxdnode.drivers.config import HIDDEN
 from lxdnode.node.cluster.recovery import _read as read_backup
 from lxdnode.node.errors import Invalid
 from lxdnode.node.history.queries import find, parse_query
-from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.profiles import db as profile_db
-from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.records.members import MEMBERS
+from lxdnode.node.records.profiles import PROFILES
 from lxdnode.node.store.tables import COMMIT_MARKERS, Table, Tx, View
 from lxdnode.raft import recovery
 from lxdnode.raft.fsm.state import State
@@ -38,7 +38,7 @@ def tables() -> dict[str, Table[Any]]:
     """Return every database table that the daemon declares."""
     result: dict[str, Table[Any]] = {}
     for module in pkgutil.walk_packages(lxdnode.node.__path__, "lxdnode.node."):
-        if module.name.endswith((".records", ".tables")):
+        if module.name.startswith(("lxdnode.node.records.", "lxdnode.node.store.tables")):
             values = vars(importlib.import_module(module.name)).values()
             result |= {value.name: value for value in values if isinstance(value, Table)}
     return result

@@ -30,19 +30,19 @@ from lxdnode.node.acme.renewal import Acme
 from lxdnode.node.auth.identity import Peer
 from lxdnode.node.auth.password_logins import PasswordLogins
 from lxdnode.node.history.history import History
-from lxdnode.node.members.records import CLUSTER, CLUSTERS, KIND, MEMBERS, Cluster, Member
 from lxdnode.node.metrics.collector import Metrics
 from lxdnode.node.operations.event_forwarding import EventForwarder
 from lxdnode.node.operations.events import Events
 from lxdnode.node.operations.journal import Journal
 from lxdnode.node.operations.operations import Operations
 from lxdnode.node.projects import admission
+from lxdnode.node.records.members import CLUSTER, CLUSTERS, KIND, MEMBERS, Cluster, Member
+from lxdnode.node.records.schema import SCHEMA
 from lxdnode.node.server.configuration import Configuration
 from lxdnode.node.server.environment import HostInfo
 from lxdnode.node.server.tls_endpoints import Endpoints
 from lxdnode.node.services import Services
 from lxdnode.node.state import Node
-from lxdnode.node.store.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls.keypair import KeyPair, generate, save

@@ -64,7 +64,7 @@ def next_release(target: Path) -> Path:
         f"\nSCHEMA_VERSION = {NEXT_LEVEL}\n",
     )
     _edit(
-        target / "node/profiles/records.py",
+        target / "node/records/profiles.py",
         "    devices: dict[str, dict[str, str]] = {}\n",
         '    devices: dict[str, dict[str, str]] = {}\n    future: str = "field"\n',
     )

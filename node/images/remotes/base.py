@@ -8,8 +8,8 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.http import client as http_client
 from lxdnode.node.http.client import ConnectionOptions
 from lxdnode.node.images.http_bodies import Write
-from lxdnode.node.images.records import Image
 from lxdnode.node.images.remotes.offered import is_fingerprint
+from lxdnode.node.records.images import Image
 
 
 @dataclass(frozen=True)

@@ -15,9 +15,9 @@ from lxdnode.node.http.client import ConnectionOptions
 from lxdnode.node.http.connection import HttpResponse
 from lxdnode.node.images import http_bodies
 from lxdnode.node.images.http_bodies import Write
-from lxdnode.node.images.records import Image, Remote
 from lxdnode.node.images.remotes.base import FoundImage, validate_fingerprint
 from lxdnode.node.images.remotes.offered import OfferedImage
+from lxdnode.node.records.images import Image, Remote
 
 _MAX_RESPONSE_SIZE = 256 << 10
 """Maximum size in bytes of a response other than an image download or the list of images."""

@@ -24,7 +24,6 @@ from lxdnode.node.http import client as http_client
 from lxdnode.node.http.client import ConnectionOptions
 from lxdnode.node.images.files import PARTS
 from lxdnode.node.images.http_bodies import Write
-from lxdnode.node.images.records import Image, Remote
 from lxdnode.node.images.remotes.base import FoundImage, RemoteFile, fetch
 from lxdnode.node.images.remotes.simplestreams_listing import (
     LENGTH,
@@ -35,6 +34,7 @@ from lxdnode.node.images.remotes.simplestreams_listing import (
     Listing,
     Message,
 )
+from lxdnode.node.records.images import Image, Remote
 
 _READER = "lxdnode.node.images.remotes.simplestreams_reader"
 _MAX_DOWNLOAD = 1 << 30

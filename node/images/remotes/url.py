@@ -7,8 +7,8 @@ from lxdnode.node.http import client as http_client
 from lxdnode.node.http.client import ConnectionOptions
 from lxdnode.node.images.files import PARTS
 from lxdnode.node.images.http_bodies import Write
-from lxdnode.node.images.records import Remote
 from lxdnode.node.images.remotes.base import FoundImage, RemoteFile, fetch, validate_fingerprint
+from lxdnode.node.records.images import Remote
 
 
 class DirectServer:

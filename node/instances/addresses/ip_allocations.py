@@ -10,8 +10,8 @@ import msgspec
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS, with_implied
 from lxdnode.drivers.network.allocation import NONE, DhcpServer
-from lxdnode.node.instances.records import INSTANCES, STATUS, Allocation, Expanded, Status, expand
 from lxdnode.node.networks import used_by
+from lxdnode.node.records.instances import INSTANCES, STATUS, Allocation, Expanded, Status, expand
 from lxdnode.node.store.tables import CLAIMS, Tx, View
 
 _CLAIMS = "ip"

@@ -12,9 +12,9 @@ import msgspec
 from lxdnode.drivers.network import acl
 from lxdnode.node.errors import AlreadyExists, Invalid, error_context
 from lxdnode.node.instances.config import volatile
-from lxdnode.node.instances.records import INSTANCES, STATUS, Devices, Expanded, Status, expand, profile_users
 from lxdnode.node.networks import acls, nic_aliases, port_addresses, used_by
-from lxdnode.node.networks.records import (
+from lxdnode.node.records.instances import INSTANCES, STATUS, Devices, Expanded, Status, expand, profile_users
+from lxdnode.node.records.networks import (
     NETWORKS,
     OVERLAY,
     PORT_BACKLOG,
@@ -27,7 +27,7 @@ from lxdnode.node.networks.records import (
     port_key,
     ports_of,
 )
-from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.records.profiles import PROFILES
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.node import RaftNode

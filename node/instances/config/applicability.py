@@ -13,7 +13,7 @@ from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.storage.block_volume_files import MAX_SIZE
 from lxdnode.node.errors import Invalid
-from lxdnode.node.instances.records import Devices
+from lxdnode.node.records.instances import Devices
 
 _CONTAINER_KEYS = tuple(
     """

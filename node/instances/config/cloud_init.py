@@ -8,10 +8,10 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from lxdnode.node.instances.config import ssh_keys
-from lxdnode.node.instances.records import STATUS, Expanded, Instance, Status, apply_profiles, expand
 from lxdnode.node.profiles.db import instances_using
-from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.records import ssh_keys
+from lxdnode.node.records.instances import STATUS, Expanded, Instance, Status, apply_profiles, expand
+from lxdnode.node.records.profiles import PROFILES, Profile
 from lxdnode.node.store.tables import Tx, View
 
 INSTANCE_ID = "volatile.cloud-init.instance-id"

@@ -12,7 +12,7 @@ from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.linux.cgroup import Layout
 from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.instances.records import Config, Devices
+from lxdnode.node.records.instances import Config, Devices
 
 PREFIX = "image.requirements."
 _WITHOUT_9P = ("almalinux", "centos", "openeuler", "oracle", "rocky", "springdale")

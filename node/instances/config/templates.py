@@ -2,8 +2,8 @@
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.images import metadata
-from lxdnode.node.instances.config import ssh_keys
-from lxdnode.node.instances.records import Expanded
+from lxdnode.node.records import ssh_keys
+from lxdnode.node.records.instances import Expanded
 
 
 def triggers(instance: Expanded) -> list[str]:

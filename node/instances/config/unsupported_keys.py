@@ -13,8 +13,8 @@ from lxdnode.drivers.devices.nic import guest_addresses
 from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from lxdnode.drivers.oci.config import is_application
 from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS
-from lxdnode.node.instances.records import Devices, Expanded
+from lxdnode.node.records.instance_keys import INSTANCE_KEYS
+from lxdnode.node.records.instances import Devices, Expanded
 
 logger = structlog.get_logger(__name__)
 

@@ -25,14 +25,14 @@ from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import is_set
 from lxdnode.drivers.oci.config import application_of, is_application
 from lxdnode.node.errors import Invalid, NotFound, error_context, not_found
-from lxdnode.node.instances.config.instance_keys import APPLICATION_KEYS, INSTANCE_KEYS, validate_config
-from lxdnode.node.instances.records import Config, Devices, Expanded, Instance, apply_profiles
 from lxdnode.node.networks import nic_acls, nic_aliases
-from lxdnode.node.networks.records import find_bridge, find_network, is_on_overlay, network_project
-from lxdnode.node.profiles.records import PROFILES, Profile
-from lxdnode.node.projects.records import PROFILES_FEATURE, effective_project
+from lxdnode.node.records.instance_keys import APPLICATION_KEYS, INSTANCE_KEYS, validate_config
+from lxdnode.node.records.instances import Config, Devices, Expanded, Instance, apply_profiles
+from lxdnode.node.records.networks import find_bridge, find_network, is_on_overlay, network_project
+from lxdnode.node.records.profiles import PROFILES, Profile
+from lxdnode.node.records.projects import PROFILES_FEATURE, effective_project
+from lxdnode.node.records.storage import POOLS
 from lxdnode.node.storage import volumes_db
-from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.tables import View
 
 LocalConfig = tuple[Config, Devices]

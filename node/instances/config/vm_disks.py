@@ -7,8 +7,8 @@ from lxdnode.drivers.config import is_true, parse_size
 from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.storage import block_volume_files
 from lxdnode.node.errors import Invalid
-from lxdnode.node.instances.config.instance_keys import FAILOVER
-from lxdnode.node.instances.records import Expanded
+from lxdnode.node.records.instance_keys import FAILOVER
+from lxdnode.node.records.instances import Expanded
 
 
 def device_size(instance: Expanded) -> int:

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from lxdnode.drivers.config import is_true, parse_size
 from lxdnode.drivers.devices.disk import is_share
-from lxdnode.node.instances.records import Devices
+from lxdnode.node.records.instances import Devices
 
 STATEFUL = "migration.stateful"
 _ASSUMED_RATE = 100 << 20

@@ -10,8 +10,8 @@ from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.linux.idmap import MIN_RANGE_SIZE, IdMap, Range
 from lxdnode.drivers.oci.config import is_application
 from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.instances.records import INSTANCES, STATUS, Expanded, Status
 from lxdnode.node.projects.addresses import are_separated
+from lxdnode.node.records.instances import INSTANCES, STATUS, Expanded, Status
 from lxdnode.node.store.tables import CLAIMS, Tx, View
 
 PREFIX = "volatile."

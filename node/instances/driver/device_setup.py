@@ -18,10 +18,10 @@ from lxdnode.node.errors import error_message
 from lxdnode.node.instances.config.volatile import device_keys
 from lxdnode.node.instances.driver.attached_devices import load_attached_devices
 from lxdnode.node.instances.driver.handle import InstancePaths
-from lxdnode.node.instances.records import Expanded
-from lxdnode.node.networks.records import OVERLAY, find_bridge, is_on_overlay
 from lxdnode.node.projects import restrictions
-from lxdnode.node.projects.records import get_project
+from lxdnode.node.records.instances import Expanded
+from lxdnode.node.records.networks import OVERLAY, find_bridge, is_on_overlay
+from lxdnode.node.records.projects import get_project
 from lxdnode.node.state import Node
 
 logger = structlog.get_logger(__name__)

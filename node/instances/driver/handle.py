@@ -29,8 +29,8 @@ from lxdnode.drivers.storage.base import LiveDisk
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice, save_attached_devices
 from lxdnode.node.instances.driver.instance import Command, Console, ExecSpec, MainProcess, RunningInstance
 from lxdnode.node.instances.driver.run_state import Event, RunState
-from lxdnode.node.instances.records import Devices, Expanded
-from lxdnode.node.projects.records import split_qualified
+from lxdnode.node.records.instances import Devices, Expanded
+from lxdnode.node.records.projects import split_qualified
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 
 DEVLXD_EVENT_TYPES = ("config", "device")

@@ -24,15 +24,15 @@ from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.intents import SHIFTS
-from lxdnode.node.instances.records import INSTANCES, Expanded, expand
 from lxdnode.node.local_state import StateKind, log_recovery_errors
 from lxdnode.node.locks import Action
-from lxdnode.node.projects.records import split_qualified
+from lxdnode.node.records.instances import INSTANCES, Expanded, expand
+from lxdnode.node.records.projects import split_qualified
+from lxdnode.node.records.storage import Volume, to_driver_volume
 from lxdnode.node.state import Node
 from lxdnode.node.storage import disks, volume_snapshots, volumes_db
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.pools import Pools
-from lxdnode.node.storage.records import Volume, to_driver_volume
 from lxdnode.node.storage.volume_snapshots import ShiftIntent
 from lxdnode.node.store.tables import Tx
 

@@ -18,7 +18,7 @@ from lxdnode.drivers.instance_exit import Exit
 from lxdnode.drivers.linux.files import Root
 from lxdnode.node.instances.driver.handle import DevlxdHandler, InstanceHandle
 from lxdnode.node.instances.driver.instance import RunningInstance
-from lxdnode.node.instances.records import Expanded
+from lxdnode.node.records.instances import Expanded
 
 Handle = TypeVar("Handle", bound=InstanceHandle, contravariant=True)
 """A driver's own handle class. A driver receives only the handles that it has created."""

@@ -16,12 +16,12 @@ from lxdnode.drivers.fence.control import Fence
 from lxdnode.drivers.fence.process import now
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.errors import NodeError, Unavailable, error_message, is_internal_error
-from lxdnode.node.failover.records import LEASES, Lease, pending_handover
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.fencing import lease_db
-from lxdnode.node.instances.records import INSTANCES, Expanded, expand
-from lxdnode.node.networks.external.records import has_leased_addresses
+from lxdnode.node.records.external_addresses import has_leased_addresses
+from lxdnode.node.records.failover import LEASES, Lease, pending_handover
+from lxdnode.node.records.instances import INSTANCES, Expanded, expand
 from lxdnode.node.settings.keys import MIN_HEALING_THRESHOLD, WATCHDOG_DEVICE
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx

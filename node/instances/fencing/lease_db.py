@@ -2,7 +2,7 @@
 
 import msgspec
 
-from lxdnode.node.failover.records import LEASES, Lease
+from lxdnode.node.records.failover import LEASES, Lease
 from lxdnode.node.store.tables import Tx, View
 
 

@@ -13,16 +13,16 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.instance_exit import Exit
 from lxdnode.node.errors import error_message, is_internal_error
 from lxdnode.node.instances import failover_policy, groups
-from lxdnode.node.instances.config.instance_keys import START_PROTECTION
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.driver.run_state import Event
 from lxdnode.node.instances.fencing.lease import LeaseHolder, NoLease
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import INSTANCES, STOPPED, Expanded, expand, int_config
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action, Effect
-from lxdnode.node.members.records import settings_of
-from lxdnode.node.offsite_backups.records import is_paused
+from lxdnode.node.records.instance_keys import START_PROTECTION
+from lxdnode.node.records.instances import INSTANCES, STOPPED, Expanded, expand, int_config
+from lxdnode.node.records.members import settings_of
+from lxdnode.node.records.offsite_backups import is_paused
 from lxdnode.node.state import Node
 from lxdnode.node.work_queue import JobKind
 

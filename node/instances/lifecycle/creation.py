@@ -18,14 +18,11 @@ from lxdnode.node.errors import Invalid, NodeError, NotImplementedHere
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images import profiles as image_profiles
 from lxdnode.node.images.downloads import Downloads
-from lxdnode.node.images.records import OCI, Remote, is_remote, secret_of
 from lxdnode.node.instances import db, snapshot_db
 from lxdnode.node.instances.config import instance_types, validation, vm_disks, volatile
-from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS, PLACEMENT_GROUP
 from lxdnode.node.instances.config.vm_state_policy import STATEFUL
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.placement import placement
-from lxdnode.node.instances.records import KIND, Expanded, apply_profiles, expand
 from lxdnode.node.instances.volumes.source import (
     CopySource,
     ImageSource,
@@ -37,10 +34,13 @@ from lxdnode.node.instances.volumes.source import (
 from lxdnode.node.members import db as member_db
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.operations.operations import Operation
-from lxdnode.node.profiles.records import DEFAULT as DEFAULT_PROFILE
-from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects import admission, restrictions
-from lxdnode.node.projects.records import IMAGES_FEATURE, effective_project, get_project
+from lxdnode.node.records.images import OCI, Remote, is_remote, secret_of
+from lxdnode.node.records.instance_keys import INSTANCE_KEYS, PLACEMENT_GROUP
+from lxdnode.node.records.instances import KIND, Expanded, apply_profiles, expand
+from lxdnode.node.records.profiles import DEFAULT as DEFAULT_PROFILE
+from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.projects import IMAGES_FEATURE, effective_project, get_project
 from lxdnode.node.settings.keys import DEFAULT_ARCHITECTURE, VM_STATEFUL
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View

@@ -11,12 +11,12 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances.records import INSTANCES, STATUS, Expanded, expand
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes.root_volume import RootVolumes
 from lxdnode.node.projects import limits
-from lxdnode.node.projects.records import HELD_ALLOCATIONS, HeldAllocation
 from lxdnode.node.reconcile.loop import Reconciler
+from lxdnode.node.records.instances import INSTANCES, STATUS, Expanded, expand
+from lxdnode.node.records.projects import HELD_ALLOCATIONS, HeldAllocation
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
 

@@ -23,7 +23,6 @@ from lxdnode.node.images.images import Images
 from lxdnode.node.instances import db
 from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.config import unsupported_keys, vm_disks
-from lxdnode.node.instances.config.instance_keys import START_PROTECTION
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.run_state import Event
 from lxdnode.node.instances.failover_policy import pools_of
@@ -33,17 +32,6 @@ from lxdnode.node.instances.intents import current, wait_for_recovery
 from lxdnode.node.instances.lifecycle.held_allocations import HeldAllocations
 from lxdnode.node.instances.lifecycle.inflight import Transfers
 from lxdnode.node.instances.lifecycle.renames import Renames
-from lxdnode.node.instances.records import (
-    FROZEN,
-    INSTANCES,
-    RUNNING,
-    STATUS,
-    STOPPED,
-    Expanded,
-    Instance,
-    check_created,
-    expand,
-)
 from lxdnode.node.instances.running import preflight
 from lxdnode.node.instances.running.autorestart import AutoRestarts
 from lxdnode.node.instances.running.exit_policy import Next, after_exit
@@ -64,8 +52,20 @@ from lxdnode.node.members.db import check_not_evacuated
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.operations.turns import waiting_for_guest
-from lxdnode.node.projects.records import qualify
 from lxdnode.node.projects.trash import TRASH
+from lxdnode.node.records.instance_keys import START_PROTECTION
+from lxdnode.node.records.instances import (
+    FROZEN,
+    INSTANCES,
+    RUNNING,
+    STATUS,
+    STOPPED,
+    Expanded,
+    Instance,
+    check_created,
+    expand,
+)
+from lxdnode.node.records.projects import qualify
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx

@@ -8,7 +8,7 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances import db, snapshot_db
 from lxdnode.node.instances.config.validation import find_profiles_for_create
-from lxdnode.node.instances.records import Devices, Expanded, apply_profiles, expand
+from lxdnode.node.records.instances import Devices, Expanded, apply_profiles, expand
 from lxdnode.node.store.tables import Tx, View
 
 

@@ -16,13 +16,13 @@ from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.instances import db
 from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.lifecycle.held_allocations import HeldAllocations
-from lxdnode.node.instances.records import INSTANCES, Expanded, expand, local_instances, profile_users
 from lxdnode.node.instances.running import preflight
 from lxdnode.node.instances.running.runner import LiveUpdate, Runner
 from lxdnode.node.instances.volumes.root_volume import RootVolumes
 from lxdnode.node.local_state import StateKind
-from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.reconcile.loop import Reconciler
+from lxdnode.node.records.instances import INSTANCES, Expanded, expand, local_instances, profile_users
+from lxdnode.node.records.profiles import PROFILES, Profile
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
 from lxdnode.node.trio_util import Sliced

@@ -14,12 +14,12 @@ from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.config import validation
 from lxdnode.node.instances.intents import check_name_unused
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import KIND, READY_KEY, SNAPSHOTS, STATUS, Devices, Status, apply_profiles, expand
 from lxdnode.node.locks import Action
 from lxdnode.node.members.db import name_of
-from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.projects import restrictions, trash
-from lxdnode.node.projects.records import PROFILES_FEATURE, VOLUMES_FEATURE, effective_project
+from lxdnode.node.records.instances import KIND, READY_KEY, SNAPSHOTS, STATUS, Devices, Status, apply_profiles, expand
+from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.projects import PROFILES_FEATURE, VOLUMES_FEATURE, effective_project
 from lxdnode.node.state import Node
 from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.manager import Storage

@@ -37,12 +37,12 @@ from lxdnode.node.instances.driver.attached_devices import AttachedDevice
 from lxdnode.node.instances.driver.instance import ExecSpec, MainProcess
 from lxdnode.node.instances.lxc.handle import ContainerHandle, ContainerPaths
 from lxdnode.node.instances.lxc.start_settings import environment
-from lxdnode.node.instances.records import Expanded
 from lxdnode.node.locks import Locks
 from lxdnode.node.networks import used_by
-from lxdnode.node.networks.records import NETWORKS, find_bridge, ports_of
+from lxdnode.node.records.instances import Expanded
+from lxdnode.node.records.networks import NETWORKS, find_bridge, ports_of
+from lxdnode.node.records.storage import Volume
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.records import Volume
 from lxdnode.node.store.tables import View
 
 _SCRIPT_TIMEOUT = 30.0

@@ -33,7 +33,7 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.driver.checkpoint_store import CheckpointStore
 from lxdnode.node.instances.intents import CHECKPOINTS, CheckpointIntent
 from lxdnode.node.instances.lxc.handle import ContainerHandle, ContainerPaths
-from lxdnode.node.instances.records import expand
+from lxdnode.node.records.instances import expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 

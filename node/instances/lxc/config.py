@@ -14,10 +14,10 @@ from lxdnode.drivers.linux.seccomp_keys import interceptions
 from lxdnode.drivers.lxc import seccomp
 from lxdnode.drivers.lxc.config_file import Configuration, has_device_rules
 from lxdnode.drivers.lxc.interception import supervisor as interception
-from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS, SYSCTL, check_environment
 from lxdnode.node.instances.lxc.handle import ContainerPaths
 from lxdnode.node.instances.lxc.start_settings import cgroup_name, environment, keys_with_prefix, wants_nvidia
-from lxdnode.node.instances.records import Expanded
+from lxdnode.node.records.instance_keys import INSTANCE_KEYS, SYSCTL, check_environment
+from lxdnode.node.records.instances import Expanded
 
 
 def build_lxc_config(

@@ -16,7 +16,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.lxc.containers import Runtime
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice
 from lxdnode.node.instances.driver.instance import RunningInstance
-from lxdnode.node.instances.records import Devices
+from lxdnode.node.records.instances import Devices
 
 logger = structlog.get_logger(__name__)
 _RETRY_INTERVAL = 5.0

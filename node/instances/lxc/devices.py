@@ -34,7 +34,6 @@ from lxdnode.drivers.oci.config import is_application
 from lxdnode.drivers.storage.base import POOLS
 from lxdnode.node.errors import NotFound
 from lxdnode.node.instances.config import applicability
-from lxdnode.node.instances.config.instance_keys import allows_guest_api
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice
 from lxdnode.node.instances.driver.device_setup import (
     as_device_error,
@@ -45,7 +44,8 @@ from lxdnode.node.instances.driver.device_setup import (
 from lxdnode.node.instances.driver.idmap_shift import VolumeShifter
 from lxdnode.node.instances.lxc import application
 from lxdnode.node.instances.lxc.handle import ContainerHandle, ContainerPaths
-from lxdnode.node.instances.records import Expanded
+from lxdnode.node.records.instance_keys import allows_guest_api
+from lxdnode.node.records.instances import Expanded
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 

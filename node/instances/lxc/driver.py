@@ -47,7 +47,7 @@ from lxdnode.node.instances.lxc.host_watch import DeviceNodeWatcher
 from lxdnode.node.instances.lxc.limits import CgroupLimits, ignored_limits, ignored_rates
 from lxdnode.node.instances.lxc.lxcfs_watch import LxcfsWatcher
 from lxdnode.node.instances.lxc.start_settings import cgroup_name, confinement
-from lxdnode.node.instances.records import Expanded
+from lxdnode.node.records.instances import Expanded
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 

@@ -30,7 +30,7 @@ from lxdnode.node.instances.driver.instance import Command, Console, ExecSpec, M
 from lxdnode.node.instances.lxc import commands
 from lxdnode.node.instances.lxc.device_cgroup import DeviceCgroup
 from lxdnode.node.instances.lxc.start_settings import environment
-from lxdnode.node.instances.records import Devices, Expanded
+from lxdnode.node.records.instances import Devices, Expanded
 
 logger = structlog.get_logger(__name__)
 _BACKLOG = 16

@@ -18,9 +18,9 @@ from lxdnode.drivers.linux.cgroup import Layout, Setting
 from lxdnode.drivers.linux.disks import disks_of
 from lxdnode.drivers.linux.limits import Rates, parse_rates
 from lxdnode.drivers.storage.base import Driver
-from lxdnode.node.instances.config.instance_keys import parse_allowance
 from lxdnode.node.instances.lxc.handle import ContainerHandle
-from lxdnode.node.projects.records import split_qualified
+from lxdnode.node.records.instance_keys import parse_allowance
+from lxdnode.node.records.projects import split_qualified
 from lxdnode.node.storage.manager import Storage
 
 logger = structlog.get_logger(__name__)

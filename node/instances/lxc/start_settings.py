@@ -9,7 +9,7 @@ from lxdnode.drivers.linux import idmap, nvidia
 from lxdnode.drivers.linux.apparmor import Confinement
 from lxdnode.drivers.linux.files import Root
 from lxdnode.node.instances.config import templates
-from lxdnode.node.instances.records import Expanded
+from lxdnode.node.records.instances import Expanded
 
 
 def apply_templates(instance: Expanded, rootfs: Path, disk_map: str) -> None:

@@ -15,9 +15,13 @@ from lxdnode.drivers.images.architectures import runnable_on
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.qemu import features
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, not_found
-from lxdnode.node.instances.config.instance_keys import CLUSTER_GROUP, DEFAULT_VM_MEMORY
 from lxdnode.node.instances.placement import placement_groups
-from lxdnode.node.instances.records import (
+from lxdnode.node.members import db as member_db
+from lxdnode.node.members.keys import MEMBER_KEYS, SCHEDULER
+from lxdnode.node.members.members import Memory
+from lxdnode.node.projects import restrictions
+from lxdnode.node.records.instance_keys import CLUSTER_GROUP, DEFAULT_VM_MEMORY
+from lxdnode.node.records.instances import (
     INSTANCES,
     KIND,
     SNAPSHOTS,
@@ -28,11 +32,7 @@ from lxdnode.node.instances.records import (
     PlacementGroup,
     expanded_value,
 )
-from lxdnode.node.members import db as member_db
-from lxdnode.node.members.keys import MEMBER_KEYS, SCHEDULER
-from lxdnode.node.members.members import Memory
-from lxdnode.node.members.records import CLUSTER_GROUPS, DEFAULT_GROUP, VM_FEATURES, Member, settings_of
-from lxdnode.node.projects import restrictions
+from lxdnode.node.records.members import CLUSTER_GROUPS, DEFAULT_GROUP, VM_FEATURES, Member, settings_of
 from lxdnode.node.settings.keys import VM_EMULATION
 from lxdnode.node.settings.settings import value_of
 from lxdnode.node.state import Node

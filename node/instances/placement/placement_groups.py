@@ -8,18 +8,18 @@ import msgspec
 
 from lxdnode.drivers.config import InvalidKey, Key, Table, hostname, one_of, without_empty
 from lxdnode.node.errors import Invalid
-from lxdnode.node.instances.config.instance_keys import PLACEMENT_GROUP
-from lxdnode.node.instances.records import (
+from lxdnode.node.members.db import is_clustered, name_of
+from lxdnode.node.records.instance_keys import PLACEMENT_GROUP
+from lxdnode.node.records.instances import (
     INSTANCES,
     PLACEMENT_GROUPS,
     PlacementGroup,
     expanded_value,
     profile_users,
 )
-from lxdnode.node.members.db import is_clustered, name_of
-from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.projects.records import get_project
-from lxdnode.node.store.lifecycle_events import url
+from lxdnode.node.records.lifecycle_events import url
+from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.projects import get_project
 from lxdnode.node.store.tables import Tx, View
 
 EXTENSION = "instance_placement_groups"

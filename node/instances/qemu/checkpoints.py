@@ -28,7 +28,7 @@ from lxdnode.node.instances.intents import CHECKPOINTS, CheckpointIntent
 from lxdnode.node.instances.qemu import settings
 from lxdnode.node.instances.qemu.devices import deferred_devices
 from lxdnode.node.instances.qemu.handle import VmHandle
-from lxdnode.node.instances.records import Expanded, expand
+from lxdnode.node.records.instances import Expanded, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 

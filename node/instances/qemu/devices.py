@@ -27,7 +27,7 @@ from lxdnode.node.instances.driver.device_setup import as_device_error, device_c
 from lxdnode.node.instances.driver.idmap_shift import VolumeShifter
 from lxdnode.node.instances.qemu.guest import share
 from lxdnode.node.instances.qemu.handle import VmHandle
-from lxdnode.node.instances.records import Expanded
+from lxdnode.node.records.instances import Expanded
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 

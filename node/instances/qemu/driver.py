@@ -36,7 +36,7 @@ from lxdnode.node.instances.qemu.checkpoints import Checkpoints
 from lxdnode.node.instances.qemu.devices import VmDevices
 from lxdnode.node.instances.qemu.guest.guest import Guest
 from lxdnode.node.instances.qemu.handle import VmHandle, VmPaths
-from lxdnode.node.instances.records import INSTANCES, Expanded
+from lxdnode.node.records.instances import INSTANCES, Expanded
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.work_queue import JobKind

@@ -14,8 +14,8 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.qemu import hardware
 from lxdnode.node.instances.driver.handle import FailedWrite
 from lxdnode.node.instances.qemu.handle import VmHandle
-from lxdnode.node.instances.records import FROZEN, INSTANCES, expand
 from lxdnode.node.locks import Action
+from lxdnode.node.records.instances import FROZEN, INSTANCES, expand
 from lxdnode.node.state import Node
 from lxdnode.node.work_queue import JobKind
 

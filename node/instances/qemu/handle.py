@@ -28,7 +28,7 @@ from lxdnode.node.instances.driver.instance import Command, Console, ExecSpec
 from lxdnode.node.instances.qemu import settings
 from lxdnode.node.instances.qemu.guest import addresses, commands, reports
 from lxdnode.node.instances.qemu.guest.guest import Guest
-from lxdnode.node.instances.records import Devices, Expanded
+from lxdnode.node.records.instances import Devices, Expanded
 
 
 class VmPaths(InstancePaths):

@@ -12,8 +12,8 @@ from lxdnode.drivers.devices.vm_disk import bus_of
 from lxdnode.drivers.linux import cgroup, limits
 from lxdnode.drivers.qemu.layout import FIRST_PORT, MAX_CPUS, MAX_PORTS, Firmware, Layout
 from lxdnode.node.errors import Invalid
-from lxdnode.node.instances.config.instance_keys import DEFAULT_VM_MEMORY, parse_allowance
-from lxdnode.node.instances.records import Expanded
+from lxdnode.node.records.instance_keys import DEFAULT_VM_MEMORY, parse_allowance
+from lxdnode.node.records.instances import Expanded
 
 _SPARE_PORTS = 4
 """PCIe ports for hotplugging, as in LXD."""

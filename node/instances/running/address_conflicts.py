@@ -18,13 +18,13 @@ from lxdnode.node.instances.addresses import ip_allocations
 from lxdnode.node.instances.config import validation
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice
 from lxdnode.node.instances.driver.handle import InstanceHandle
-from lxdnode.node.instances.records import INSTANCES, RUNNING, STATUS, Expanded, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.networks import db as network_db
 from lxdnode.node.networks import used_by
 from lxdnode.node.networks.manager import Networks
-from lxdnode.node.networks.records import NETWORKS
-from lxdnode.node.projects.records import split_qualified
+from lxdnode.node.records.instances import INSTANCES, RUNNING, STATUS, Expanded, expand
+from lxdnode.node.records.networks import NETWORKS
+from lxdnode.node.records.projects import split_qualified
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
 

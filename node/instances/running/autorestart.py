@@ -14,11 +14,9 @@ from lxdnode.drivers.config import is_true
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.instance_exit import Exit
 from lxdnode.node.errors import NodeError, error_message
-from lxdnode.node.instances.config.instance_keys import FAILOVER
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.failures import is_outage
 from lxdnode.node.instances.fencing.lease import LeaseHolder
-from lxdnode.node.instances.records import FAILURES, INSTANCES, STATUS, STOPPED, Failure, Status, expand, expanded_value
 from lxdnode.node.instances.running.exit_policy import (
     STABLE_TIME,
     ExitFacts,
@@ -30,7 +28,9 @@ from lxdnode.node.instances.running.exit_policy import (
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.locks import Action
-from lxdnode.node.members.records import settings_of
+from lxdnode.node.records.instance_keys import FAILOVER
+from lxdnode.node.records.instances import FAILURES, INSTANCES, STATUS, STOPPED, Failure, Status, expand, expanded_value
+from lxdnode.node.records.members import settings_of
 from lxdnode.node.state import Node
 from lxdnode.node.work_queue import JobKind
 

@@ -2,9 +2,9 @@
 
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.config import ssh_keys
-from lxdnode.node.instances.records import Expanded, expand
 from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.records import ssh_keys
+from lxdnode.node.records.instances import Expanded, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage import disks
 

@@ -43,12 +43,12 @@ from lxdnode.node.instances.driver.interface import (
 from lxdnode.node.instances.driver.run_state import Event, Phase
 from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.logs import LogBudget
-from lxdnode.node.instances.records import FROZEN, HEALTH, INSTANCES, RUNNING, STOPPED, Expanded, expand
 from lxdnode.node.instances.running.address_conflicts import AddressGuard
 from lxdnode.node.instances.running.reattach import Reattacher
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.members.db import find_member
 from lxdnode.node.networks.manager import Networks
+from lxdnode.node.records.instances import FROZEN, HEALTH, INSTANCES, RUNNING, STOPPED, Expanded, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx

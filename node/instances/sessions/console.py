@@ -19,10 +19,10 @@ from lxdnode.node.http.operation_websockets import (
     send_from,
 )
 from lxdnode.node.instances.driver.handle import InstanceHandle
-from lxdnode.node.instances.records import Expanded
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.sessions.display import PROTOCOLS, DisplaySession
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.records.instances import Expanded
 
 _OUTPUT_TIMEOUT = 10.0
 """Seconds that a request waits for output. The next request finds an instance that has moved."""

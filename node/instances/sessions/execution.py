@@ -30,10 +30,10 @@ from lxdnode.node.http.operation_websockets import (
     send_from,
 )
 from lxdnode.node.instances.driver.instance import Command, CommandStream, ExecSpec, Streams
-from lxdnode.node.instances.records import Expanded
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.operations.operations import Operation
-from lxdnode.node.projects.records import with_project
+from lxdnode.node.records.instances import Expanded
+from lxdnode.node.records.projects import with_project
 
 _INVALID_ID = 2**32 - 1
 """The UID/GID value that the kernel reserves to mean "no ID"."""

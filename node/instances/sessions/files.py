@@ -19,9 +19,9 @@ from lxdnode.node.instances import intents
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.fencing.lease import LeaseHolder
-from lxdnode.node.instances.records import INSTANCES, Expanded, expand
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.locks import Effect
+from lxdnode.node.records.instances import INSTANCES, Expanded, expand
 from lxdnode.node.state import Node
 from lxdnode.node.trio_util import run_until
 from lxdnode.node.work_queue import JobKind, WorkQueue

@@ -9,8 +9,8 @@ from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.drivers.linux.files import Attributes, Entry, Status
 from lxdnode.drivers.sftp.client import Client
 from lxdnode.node.errors import Forbidden, NodeError, NotFound
-from lxdnode.node.instances.records import Expanded
 from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.records.instances import Expanded
 
 _CHUNK = 2**20
 _MAX_UNSIZED_READS = 256

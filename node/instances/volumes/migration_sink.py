@@ -19,11 +19,11 @@ from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.config.validation import profile_ids
 from lxdnode.node.instances.driver.handle import InstanceHandle, InstancePaths
 from lxdnode.node.instances.driver.interface import CheckpointDriver
-from lxdnode.node.instances.records import Snapshot, expand
 from lxdnode.node.instances.volumes.volume_layout import layout_of
 from lxdnode.node.migration_protocol import messages
 from lxdnode.node.migration_protocol.messages import LIVE
 from lxdnode.node.migration_protocol.session import CRIU_SOCKET, MigrationSockets, ProgressCallback, Sink
+from lxdnode.node.records.instances import Snapshot, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import CheckpointValidator, validate_volume
 from lxdnode.node.storage.manager import Storage

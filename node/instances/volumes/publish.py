@@ -26,9 +26,9 @@ from lxdnode.node.images.images import Images, UploadOptions
 from lxdnode.node.instances import db, snapshot_db
 from lxdnode.node.instances.config.image_requirements import PREFIX
 from lxdnode.node.instances.intents import readable
-from lxdnode.node.instances.records import STOPPED, Expanded, expand
 from lxdnode.node.locks import Action
 from lxdnode.node.operations.cancellation import interruptible
+from lxdnode.node.records.instances import STOPPED, Expanded, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View

@@ -8,12 +8,12 @@ from collections.abc import Iterator
 from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.storage.base import Driver, Volume
-from lxdnode.node.instances.records import INSTANCES, expand
 from lxdnode.node.instances.volumes.volume_layout import root_quota, root_volume
 from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.records.instances import INSTANCES, expand
+from lxdnode.node.records.storage import POOLS, VOLUMES, to_driver_volume
 from lxdnode.node.state import Node
 from lxdnode.node.storage.pools import Pools
-from lxdnode.node.storage.records import POOLS, VOLUMES, to_driver_volume
 
 
 async def repair_quotas(node: Node, pools: Pools) -> None:

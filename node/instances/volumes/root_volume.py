@@ -21,7 +21,6 @@ from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import db, intents, name_reservations, snapshot_db
 from lxdnode.node.instances.intents import VOLUMES, VolumeIntent
-from lxdnode.node.instances.records import BACKUPS, INSTANCES, SNAPSHOTS, Expanded, Instance, Snapshot, expand
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes import source
@@ -32,6 +31,7 @@ from lxdnode.node.local_state import log_recovery_errors
 from lxdnode.node.locks import Action
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.projects import restrictions, trash
+from lxdnode.node.records.instances import BACKUPS, INSTANCES, SNAPSHOTS, Expanded, Instance, Snapshot, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import validate_volume
 from lxdnode.node.storage.manager import Storage

@@ -6,9 +6,9 @@ from pathlib import Path
 from lxdnode.drivers.images.disks import DiskImage
 from lxdnode.drivers.storage.stream_format import Subvolume
 from lxdnode.node.errors import Invalid
-from lxdnode.node.images.records import Remote
-from lxdnode.node.instances.records import Instance, Snapshot
 from lxdnode.node.instances.volumes.migration_sink import InstanceSink
+from lxdnode.node.records.images import Remote
+from lxdnode.node.records.instances import Instance, Snapshot
 from lxdnode.node.storage.transfer import Source, Validate
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 

@@ -14,7 +14,7 @@ from lxdnode.drivers.storage.base import Driver, Kind, Volume
 from lxdnode.drivers.storage.keys import QUOTA_DRIVERS
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances.config import vm_disks
-from lxdnode.node.instances.records import Expanded, Instance
+from lxdnode.node.records.instances import Expanded, Instance
 from lxdnode.node.storage.manager import Storage
 
 _VM_QUOTA_FACTOR = 2

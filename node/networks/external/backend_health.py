@@ -2,10 +2,10 @@
 
 from ipaddress import ip_address
 
-from lxdnode.node.instances.config.healthcheck_keys import check_of
-from lxdnode.node.instances.records import HEALTH, HEALTHY, INSTANCES, RUNNING, STATUS, expand
 from lxdnode.node.networks import port_addresses
-from lxdnode.node.networks.external.records import LoadBalancer, Service, holding_of
+from lxdnode.node.records.external_addresses import LoadBalancer, Service, holding_of
+from lxdnode.node.records.healthcheck_keys import check_of
+from lxdnode.node.records.instances import HEALTH, HEALTHY, INSTANCES, RUNNING, STATUS, expand
 from lxdnode.node.store.tables import View
 from lxdnode.node.trio_util import Sliced
 

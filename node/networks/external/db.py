@@ -10,13 +10,13 @@ from msgspec.structs import replace
 
 from lxdnode.drivers.network.overlay.layout import INTERNAL
 from lxdnode.node.errors import AlreadyExists, Invalid
-from lxdnode.node.failover.records import LEASES
 from lxdnode.node.members.db import has_three_voters, members, name_of
-from lxdnode.node.members.records import settings_of
-from lxdnode.node.networks.external.records import HOLDINGS, REACH, Holding, Reach, Service, find_service, holding_of
+from lxdnode.node.records.external_addresses import HOLDINGS, REACH, Holding, Reach, Service, find_service, holding_of
+from lxdnode.node.records.failover import LEASES
+from lxdnode.node.records.lifecycle_events import url
+from lxdnode.node.records.members import settings_of
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.settings.settings import value_of
-from lxdnode.node.store.lifecycle_events import url
 from lxdnode.node.store.tables import Tx, View
 
 _REMOVAL_DELAY = 3.0

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from lxdnode.node.networks.external.records import Reach
+from lxdnode.node.records.external_addresses import Reach
 
 BETTER_FOR = 10.0
 """Seconds for which another member must have done better than a holder that is cut off."""

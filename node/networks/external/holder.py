@@ -16,16 +16,14 @@ from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.drivers.network.external.announcement import Links
 from lxdnode.drivers.network.external.probe import Endpoint
 from lxdnode.drivers.network.netlink_monitor import watch_links
-from lxdnode.node.failover.records import LEASES
-from lxdnode.node.instances.records import HEALTH
 from lxdnode.node.members.db import find_member
-from lxdnode.node.members.records import MEMBER_SETTINGS, MEMBERS, is_witness, settings_of
 from lxdnode.node.networks.external import backend_health, db, moves
 from lxdnode.node.networks.external.decision import Situation, decide
 from lxdnode.node.networks.external.host import HostAddresses
 from lxdnode.node.networks.external.probes import Probes
 from lxdnode.node.networks.external.problems import LastingProblems
-from lxdnode.node.networks.external.records import (
+from lxdnode.node.networks.external.status import UNCHECKED, Candidates
+from lxdnode.node.records.external_addresses import (
     HOLDINGS,
     LOAD_BALANCERS,
     REACH,
@@ -34,10 +32,12 @@ from lxdnode.node.networks.external.records import (
     holding_of,
     services,
 )
-from lxdnode.node.networks.external.status import UNCHECKED, Candidates
-from lxdnode.node.networks.records import FORWARDS
-from lxdnode.node.offsite_backups.records import is_paused
-from lxdnode.node.settings.records import SETTINGS
+from lxdnode.node.records.failover import LEASES
+from lxdnode.node.records.instances import HEALTH
+from lxdnode.node.records.members import MEMBER_SETTINGS, MEMBERS, is_witness, settings_of
+from lxdnode.node.records.networks import FORWARDS
+from lxdnode.node.records.offsite_backups import is_paused
+from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View, in_batches
 from lxdnode.node.tasks import STEP, Subject

@@ -12,8 +12,8 @@ from lxdnode.drivers.fence.process import now
 from lxdnode.drivers.network.external.announcement import Announcement, Links, SavedAnnouncements
 from lxdnode.drivers.network.overlay.layout import Uplink
 from lxdnode.drivers.network.overlay.namespace import Namespace
-from lxdnode.node.networks.external.records import Reach, Service
 from lxdnode.node.networks.external.translator import ProjectShare, Translator, remove_rules
+from lxdnode.node.records.external_addresses import Reach, Service
 
 _ADVERTISE_FOR = 5.0
 """Seconds during which a new holder repeats its advertisement, in case one is lost."""

@@ -10,8 +10,8 @@ from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.errors import Invalid, NodeError, not_found
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.members import Members
-from lxdnode.node.networks.external.records import HOLDINGS, Service, find_service, holding_of, services
 from lxdnode.node.networks.external.status import Candidates
+from lxdnode.node.records.external_addresses import HOLDINGS, Service, find_service, holding_of, services
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
 

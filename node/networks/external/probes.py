@@ -19,7 +19,7 @@ from lxdnode.drivers.network.external.gateway import Gateway
 from lxdnode.drivers.network.overlay import probe
 from lxdnode.drivers.network.overlay.namespace import Namespace
 from lxdnode.node.networks.external.backend_health import backend_members
-from lxdnode.node.networks.external.records import Reach, holding_of, services
+from lxdnode.node.records.external_addresses import Reach, holding_of, services
 from lxdnode.node.store.tables import View
 from lxdnode.node.trio_util import Sliced
 

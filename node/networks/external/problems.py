@@ -2,8 +2,8 @@
 
 import trio
 
-from lxdnode.node.networks.external.records import services
 from lxdnode.node.networks.external.status import Candidates, Problem
+from lxdnode.node.records.external_addresses import services
 from lxdnode.node.state import Node
 from lxdnode.node.trio_util import Sliced
 

@@ -9,12 +9,12 @@ import msgspec
 
 from lxdnode.node.members.db import hosts, name_of
 from lxdnode.node.members.members import Members
-from lxdnode.node.members.records import Member, settings_of
 from lxdnode.node.networks.external import db
 from lxdnode.node.networks.external.backend_health import backend_members
 from lxdnode.node.networks.external.decision import Paths, Situation, decide
-from lxdnode.node.networks.external.records import REACH, Reach, Service, find_service, holding_of
-from lxdnode.node.offsite_backups.records import is_paused
+from lxdnode.node.records.external_addresses import REACH, Reach, Service, find_service, holding_of
+from lxdnode.node.records.members import Member, settings_of
+from lxdnode.node.records.offsite_backups import is_paused
 from lxdnode.node.store.tables import View
 
 UNCHECKED = "has not checked the address yet"

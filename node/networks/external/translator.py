@@ -16,7 +16,7 @@ from lxdnode.drivers.network.forwards import Forward, Port, Translation, transla
 from lxdnode.drivers.network.overlay.namespace import Namespace
 from lxdnode.drivers.network.port_ranges import parse_port_ranges
 from lxdnode.node.networks.external.backend_health import OFFLINE, ONLINE, UNKNOWN, worst
-from lxdnode.node.networks.external.records import Service
+from lxdnode.node.records.external_addresses import Service
 
 _PROBE_SPACING = 0.01
 _MAX_OPEN_PROBES = balancing.MAX_TARGETS

@@ -24,6 +24,7 @@ _CLUSTER = (
     "node/members",
     "node/operations",
     "node/reconcile",
+    "node/records",
     "node/store",
     "node/tls",
     "drivers/fence",

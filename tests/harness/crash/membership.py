@@ -12,9 +12,9 @@ from contextlib import contextmanager, suppress
 from itertools import chain, zip_longest
 from pathlib import Path
 
-from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.networks.records import NETWORKS
-from lxdnode.node.storage.records import POOLS
+from lxdnode.node.records.members import MEMBERS
+from lxdnode.node.records.networks import NETWORKS
+from lxdnode.node.records.storage import POOLS
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery
 from tests.harness.crash.points import (

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from lxdnode.node.operations import journal
-from lxdnode.node.settings.records import SECRET_GROUP
+from lxdnode.node.records.settings import SECRET_GROUP
 from lxdnode.node.store.tables import COMMIT_MARKERS
 from lxdnode.raft import recovery
 from tests.harness.daemons import Daemon, processes_of

@@ -2,11 +2,11 @@
 
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.records import INSTANCES, KIND, STATUS, expand
 from lxdnode.node.profiles import db as profile_db
-from lxdnode.node.profiles.records import Profile
-from lxdnode.node.storage.records import KIND as POOL
-from lxdnode.node.storage.records import POOLS, Pool
+from lxdnode.node.records.instances import INSTANCES, KIND, STATUS, expand
+from lxdnode.node.records.profiles import Profile
+from lxdnode.node.records.storage import KIND as POOL
+from lxdnode.node.records.storage import POOLS, Pool
 from lxdnode.node.store.tables import CLAIMS, REFS, Tx
 from tests.harness.fakes.db import FakeDatabase
 

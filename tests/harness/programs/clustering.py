@@ -29,7 +29,7 @@ from lxdnode.node.errors import Unavailable
 from lxdnode.node.instances.config import image_requirements
 from lxdnode.node.members import db as member_db
 from lxdnode.node.networks.manager import Networks
-from lxdnode.node.networks.records import Network
+from lxdnode.node.records.networks import Network
 from lxdnode.node.server.tls_endpoints import Endpoints
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store import applied_index

@@ -32,7 +32,6 @@ from lxdnode.node.images.images import Images
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.driver import idmap_shift
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.instances.records import STOPPED, expand
 from lxdnode.node.instances.running import preflight, status_writer
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.running.status_writer import StatusReport, StatusWriter
@@ -43,12 +42,13 @@ from lxdnode.node.networks.repairs import NetworkRepairer
 from lxdnode.node.offsite_backups.restore import Restores
 from lxdnode.node.projects import trash
 from lxdnode.node.reconcile import schedules
+from lxdnode.node.records.instances import STOPPED, expand
+from lxdnode.node.records.storage import Pool
 from lxdnode.node.sagas import Sagas
 from lxdnode.node.snapshots import scheduler
 from lxdnode.node.state import Node
 from lxdnode.node.storage.instance_snapshots import SnapshotVolumes
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.records import Pool
 from lxdnode.node.storage.shared_pools import SharedPools
 from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
 from lxdnode.node.store.store import Store

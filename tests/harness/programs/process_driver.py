@@ -22,7 +22,7 @@ from lxdnode.node.instances.driver.handle import DevlxdHandler, InstanceHandle, 
 from lxdnode.node.instances.driver.idmap_shift import VolumeShifter
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.driver.interface import Drivers, StartSpec, Supervise
-from lxdnode.node.instances.records import Expanded
+from lxdnode.node.records.instances import Expanded
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 

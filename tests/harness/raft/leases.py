@@ -10,8 +10,8 @@ from functools import partial
 
 import msgspec
 
-from lxdnode.node.failover.records import LEASES, Lease
 from lxdnode.node.instances.fencing import lease_db
+from lxdnode.node.records.failover import LEASES, Lease
 from lxdnode.node.store.tables import Marker, Table, Tx, View
 from lxdnode.raft.fsm.transaction import Committed
 from tests.harness.raft.simulation import Simulation

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from lxdnode.drivers.fence.control import Fence
-from lxdnode.node.instances.config.instance_keys import FAILOVER, FAILOVER_STANDBY
+from lxdnode.node.records.instance_keys import FAILOVER, FAILOVER_STANDBY
 from tests.harness.daemons import Cluster, Daemon, short_name, within
 from tests.harness.debian import debian
 from tests.harness.failover import set_threshold, wait_for_voters, wait_protected

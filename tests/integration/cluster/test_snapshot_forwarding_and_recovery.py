@@ -9,9 +9,9 @@ import pytest
 import trio
 
 from lxdnode.drivers.linux.idmap import Entry, encode
-from lxdnode.node.instances import records
 from lxdnode.node.instances.intents import SHIFTS, SNAPSHOTS, SnapshotIntent
 from lxdnode.node.local_state import LocalState
+from lxdnode.node.records import instances as records
 from lxdnode.node.storage.volume_snapshots import ShiftIntent
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery

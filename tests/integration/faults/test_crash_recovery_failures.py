@@ -7,9 +7,9 @@ import pytest
 import trio
 
 from lxdnode.node.instances.intents import MOVES, SHIFTS, VOLUMES, MoveIntent, VolumeIntent
-from lxdnode.node.instances.records import INSTANCES
 from lxdnode.node.local_state import LocalState
-from lxdnode.node.storage import records
+from lxdnode.node.records import storage as records
+from lxdnode.node.records.instances import INSTANCES
 from lxdnode.node.storage.volume_snapshots import ShiftIntent
 from lxdnode.node.storage.volumes import _RENAMES, _RenameIntent
 from lxdnode.node.store.tables import View

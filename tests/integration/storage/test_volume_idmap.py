@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from lxdnode.node.local_state import LocalState, StateKind
-from lxdnode.node.storage.records import KIND, VOLUMES
+from lxdnode.node.records.storage import KIND, VOLUMES
 from lxdnode.node.storage.volume_snapshots import ShiftIntent
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery

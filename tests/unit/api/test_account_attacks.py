@@ -13,9 +13,9 @@ from lxdnode.api.routes import auth_groups, auth_identities
 from lxdnode.node.auth import accounts, logins, password_logins
 from lxdnode.node.certificates import tokens
 from lxdnode.node.cluster import restore
+from lxdnode.node.records.settings import CLUSTER, SETTINGS, Setting
 from lxdnode.node.settings.keys import SECOND_FACTOR
 from lxdnode.node.settings.oidc import TRUST_EMAIL
-from lxdnode.node.settings.records import CLUSTER, SETTINGS, Setting
 from lxdnode.node.settings.settings import value_of
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.fsm.state import State

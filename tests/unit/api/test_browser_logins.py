@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from lxdnode.api.routes import logins
-from lxdnode.node.auth.records import LOGINS
+from lxdnode.node.records.auth import LOGINS
 from lxdnode.node.store.tables import Tx
 from tests.harness.inprocess_api import ApiMember, Client, single_member
 from tests.harness.raft.cluster import within

@@ -16,8 +16,8 @@ import trio.testing
 from lxdnode.api import devlxd
 from lxdnode.node.instances.driver.handle import DevlxdEvents
 from lxdnode.node.instances.lxc.handle import ContainerHandle, listen
-from lxdnode.node.instances.records import INSTANCES, RUNNING, Instance, expand
 from lxdnode.node.instances.running.status_writer import StatusWriter
+from lxdnode.node.records.instances import INSTANCES, RUNNING, Instance, expand
 from tests.harness.inprocess_api import ApiMember, single_member
 from tests.harness.task_steps import EMPTY_FRAME_TAIL, UPGRADE_REQUEST, measure_steps
 

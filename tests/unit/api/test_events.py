@@ -16,10 +16,10 @@ import trio.testing
 from trio_websocket import ConnectionClosed, WebSocketConnection, wrap_client_stream
 
 from lxdnode.node.members import db as member_db
-from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.operations import event_forwarding
 from lxdnode.node.operations import events as module
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.records.members import MEMBERS
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls.keypair import KeyPair, generate
 from lxdnode.raft.fsm import watch

@@ -15,16 +15,16 @@ from lxdnode.node.auth import directory
 from lxdnode.node.auth.identities import display_name, record_login
 from lxdnode.node.auth.oidc_jwt import is_access_token
 from lxdnode.node.auth.oidc_provider import KEYS_MAX_AGE, Provider
-from lxdnode.node.auth.records import IDENTITIES, OIDC, IdentityRecord
 from lxdnode.node.cli.auth_arguments import find_identity
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.errors import Invalid, NodeError, NotFound, Unauthorized, Unavailable
 from lxdnode.node.http import client as http_client
 from lxdnode.node.http.connection import HttpResponse
 from lxdnode.node.http.proxies import Proxies
+from lxdnode.node.records.auth import IDENTITIES, OIDC, IdentityRecord
+from lxdnode.node.records.settings import CLUSTER, SETTINGS, Setting
 from lxdnode.node.settings import db as settings_db
 from lxdnode.node.settings.oidc import TRUST_EMAIL, OidcSettings
-from lxdnode.node.settings.records import CLUSTER, SETTINGS, Setting
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.fsm.state import State
 

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from lxdnode.node.instances.config import cloud_init
-from lxdnode.node.instances.records import INSTANCES, KIND, STATUS, Instance, Status
-from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.records.instances import INSTANCES, KIND, STATUS, Instance, Status
+from lxdnode.node.records.profiles import PROFILES
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.errors import NotProposed
 from lxdnode.raft.fsm.transaction import Outcome, Transaction

@@ -16,8 +16,8 @@ from lxdnode.node.auth.entitlements import ENTITLEMENTS, operator_of
 from lxdnode.node.auth.grants import ADMIN, NO_ACCESS, Entitlement, Grants
 from lxdnode.node.auth.identities import User, record_login
 from lxdnode.node.auth.identity import Caller, Identity, Peer
+from lxdnode.node.records.settings import CLUSTER, SETTINGS, Setting
 from lxdnode.node.settings.oidc import ISSUER
-from lxdnode.node.settings.records import CLUSTER, SETTINGS, Setting
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls.keypair import KeyPair, generate
 from lxdnode.raft.fsm.state import State

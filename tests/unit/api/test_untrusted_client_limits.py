@@ -29,8 +29,8 @@ from lxdnode.node.auth.grants import ADMIN
 from lxdnode.node.auth.identity import Caller, Identity, Peer
 from lxdnode.node.errors import Invalid
 from lxdnode.node.http.operation_websockets import OperationWebsockets, receive_into
-from lxdnode.node.images.records import IMAGES, Image
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.records.images import IMAGES, Image
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls.stream import TLSStream
 from tests.harness.certificates import expensive_chain

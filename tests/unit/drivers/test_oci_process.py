@@ -6,7 +6,7 @@ import pytest
 
 from lxdnode.drivers.linux.idmap import Range, insert, parse_raw
 from lxdnode.drivers.oci import manifests, network, process
-from lxdnode.node.instances.config.healthcheck_keys import check_of
+from lxdnode.node.records.healthcheck_keys import check_of
 
 
 def image(**config: object) -> dict[str, str]:

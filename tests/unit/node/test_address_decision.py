@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from lxdnode.node.networks.external.decision import Paths, Situation, decide
-from lxdnode.node.networks.external.records import Reach
+from lxdnode.node.records.external_addresses import Reach
 
 UP = Reach(gateway="answers")
 SILENT = Reach(gateway="silent")

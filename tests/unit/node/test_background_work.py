@@ -11,16 +11,16 @@ import trio
 import trio.testing
 
 from lxdnode.node.errors import NodeError, NotFound, Superseded
-from lxdnode.node.failover.records import HANDOVERS, Handover
-from lxdnode.node.instances.records import INSTANCES, Instance
 from lxdnode.node.instances.running import runner
 from lxdnode.node.locks import Locks
 from lxdnode.node.offsite_backups import catalog
 from lxdnode.node.operations import turns
 from lxdnode.node.reconcile.schedules import Job, JobScheduler
+from lxdnode.node.records.failover import HANDOVERS, Handover
+from lxdnode.node.records.instances import INSTANCES, Instance
+from lxdnode.node.records.storage import Volume, VolumeSnapshot
 from lxdnode.node.snapshots import scheduler
 from lxdnode.node.storage import volumes_db
-from lxdnode.node.storage.records import Volume, VolumeSnapshot
 from lxdnode.node.storage.volume_scheduler import VolumeScheduler
 from lxdnode.node.tasks import TaskRunner
 from lxdnode.node.work_queue import WorkQueue

@@ -7,11 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lxdnode.node.cluster_resources import db as cluster_resource_db
-from lxdnode.node.cluster_resources.records import MemberState
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, Unavailable
-from lxdnode.node.members.records import KIND as MEMBER
-from lxdnode.node.members.records import MEMBERS, Member, Phase
-from lxdnode.node.storage.records import NOUN, POOLS, Pool
+from lxdnode.node.records.members import KIND as MEMBER
+from lxdnode.node.records.members import MEMBERS, Member, Phase
+from lxdnode.node.records.per_member import MemberState
+from lxdnode.node.records.storage import NOUN, POOLS, Pool
 from tests.harness.fakes.db import FakeDatabase
 
 

@@ -18,7 +18,7 @@ from lxdnode.node.cli.compose.local_files import Content, LocalFiles
 from lxdnode.node.cli.compose.model import IMAGE, INACTIVE, PENDING, PULLED, Json, Options, Owner, Refused, Site, Stack
 from lxdnode.node.cli.compose.translation import translate
 from lxdnode.node.projects import restrictions
-from lxdnode.node.projects.records import Project
+from lxdnode.node.records.projects import Project
 
 OWNER = Owner("shop")
 NETWORK = OWNER.network_name("default")

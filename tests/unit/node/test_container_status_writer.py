@@ -9,15 +9,15 @@ import trio
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.driver.handle import InstancePaths
-from lxdnode.node.instances.records import RUNNING, STOPPED, expand
 from lxdnode.node.instances.running.status_writer import StatusReport, StatusWriter
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.locks import Locks
 from lxdnode.node.profiles import db as profile_db
-from lxdnode.node.profiles.records import Profile
-from lxdnode.node.storage.records import KIND, POOLS, Pool
+from lxdnode.node.records.instances import RUNNING, STOPPED, expand
+from lxdnode.node.records.profiles import Profile
+from lxdnode.node.records.schema import SCHEMA
+from lxdnode.node.records.storage import KIND, POOLS, Pool
 from lxdnode.node.store.applied_index import WatermarkWriter
-from lxdnode.node.store.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tasks import TaskRunner

@@ -11,11 +11,11 @@ from lxdnode.node.errors import Invalid, NodeError, NotFound
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.config import instance_types, validation, volatile
 from lxdnode.node.instances.lifecycle import creation
-from lxdnode.node.instances.records import INSTANCES, RUNNING, STATUS, STOPPED, expand
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.networks.used_by import nics_of
 from lxdnode.node.profiles import db as profile_db
-from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.records.instances import INSTANCES, RUNNING, STATUS, STOPPED, expand
+from lxdnode.node.records.profiles import PROFILES, Profile
 from lxdnode.node.store.tables import CLAIMS
 from tests.harness.fakes.container_db import HOST, NIC, ROOT, ContainerDatabase
 

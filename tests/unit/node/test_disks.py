@@ -3,9 +3,9 @@
 import pytest
 
 from lxdnode.node.errors import Invalid
-from lxdnode.node.instances.records import INSTANCES, Devices, Instance, expand
+from lxdnode.node.records.instances import INSTANCES, Devices, Instance, expand
+from lxdnode.node.records.storage import KIND, POOLS, VOLUME_SNAPSHOTS, VOLUMES, Pool, Volume, VolumeSnapshot
 from lxdnode.node.storage import disks, snapshots_db, volumes_db
-from lxdnode.node.storage.records import KIND, POOLS, VOLUME_SNAPSHOTS, VOLUMES, Pool, Volume, VolumeSnapshot
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.fsm.state import State
 

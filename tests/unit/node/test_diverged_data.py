@@ -7,7 +7,7 @@ import pytest
 
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.failover import copies, db
-from lxdnode.node.failover.records import Divergence, VolumeRef
+from lxdnode.node.records.failover import Divergence, VolumeRef
 
 SUFFIX = "-diverged-20270131-120000"
 LEFT = Divergence("id", "db", SUFFIX, (VolumeRef("id", "default", Kind.CONTAINER, "db"),))

@@ -9,7 +9,7 @@ from lxdnode.drivers.network.overlay.namespace import Namespace
 from lxdnode.drivers.network.overlay.services import Services
 from lxdnode.drivers.network.overlay.spec import Mesh, Port, Spec
 from lxdnode.node.networks.nic_aliases import AliasedNic, addresses_of
-from lxdnode.node.networks.records import Network, alias_error
+from lxdnode.node.records.networks import Network, alias_error
 
 SUBNET = {"ipv4.address": "10.0.0.1/24"}
 BRIDGE = Network(name="net", config=SUBNET)

@@ -10,7 +10,8 @@ from lxdnode.drivers.lxc.config_file import oom_marker
 from lxdnode.drivers.lxc.containers import last_exit
 from lxdnode.node.instances import failures
 from lxdnode.node.instances.driver.run_state import Phase
-from lxdnode.node.instances.records import (
+from lxdnode.node.instances.running.exit_policy import ExitFacts, Next, after_exit, restart_delay
+from lxdnode.node.records.instances import (
     FAILURES,
     INSTANCES,
     RUNNING,
@@ -21,7 +22,6 @@ from lxdnode.node.instances.records import (
     Status,
     expand,
 )
-from lxdnode.node.instances.running.exit_policy import ExitFacts, Next, after_exit, restart_delay
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.fsm.state import State
 

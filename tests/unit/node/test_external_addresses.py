@@ -11,20 +11,20 @@ from lxdnode.drivers.network import forwards as driver
 from lxdnode.drivers.network.external import balancing
 from lxdnode.drivers.network.external.balancing import Backend, BalancedPort
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
-from lxdnode.node.failover.records import LEASES, Lease
-from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.networks import forwards, load_balancers
 from lxdnode.node.networks.external import db
-from lxdnode.node.networks.external.records import HOLDINGS, REACH, Holding, LoadBalancer, Reach, holding_of
 from lxdnode.node.networks.external.status import announcement_problem
-from lxdnode.node.networks.records import NETWORKS, OVERLAY, Forward, Network
 from lxdnode.node.projects import admission, record_budget
 from lxdnode.node.projects import db as project_db
 from lxdnode.node.projects.keys import ADDRESS_LIMIT, parse_granted_subnet
 from lxdnode.node.projects.keys import SUBNETS as GRANT
-from lxdnode.node.projects.records import PROJECTS
+from lxdnode.node.records.external_addresses import HOLDINGS, REACH, Holding, LoadBalancer, Reach, holding_of
+from lxdnode.node.records.failover import LEASES, Lease
+from lxdnode.node.records.members import MEMBERS, Member
+from lxdnode.node.records.networks import NETWORKS, OVERLAY, Forward, Network
+from lxdnode.node.records.projects import PROJECTS
+from lxdnode.node.records.settings import CLUSTER_EXTRA, SETTINGS, Setting
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
-from lxdnode.node.settings.records import CLUSTER_EXTRA, SETTINGS, Setting
 from lxdnode.node.store.tables import Tx
 from tests.harness.fakes.container_db import ContainerDatabase
 

@@ -5,7 +5,7 @@ import pytest
 from lxdnode.node.diagnostics.vm_checks import describe_failed_write
 from lxdnode.node.instances.config.vm_state_policy import describe_pause
 from lxdnode.node.instances.driver.handle import FailedWrite
-from lxdnode.node.instances.records import Instance
+from lxdnode.node.records.instances import Instance
 
 ROOT = {"type": "disk", "path": "/", "pool": "fast"}
 VOLUME = {"type": "disk", "pool": "slow", "source": "data"}

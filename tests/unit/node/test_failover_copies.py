@@ -13,7 +13,11 @@ from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.diagnostics import failover_checks
 from lxdnode.node.errors import Superseded
 from lxdnode.node.failover import copies, db, diverged
-from lxdnode.node.failover.records import (
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import snapshot_db
+from lxdnode.node.locks import Locks
+from lxdnode.node.profiles import db as profile_db
+from lxdnode.node.records.failover import (
     DIVERGENCES,
     FAILOVERS,
     HANDOVERS,
@@ -26,17 +30,13 @@ from lxdnode.node.failover.records import (
     Replica,
     VolumeRef,
 )
-from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances import snapshot_db
-from lxdnode.node.instances.records import SNAPSHOTS, expand
-from lxdnode.node.locks import Locks
-from lxdnode.node.members.records import CLUSTERS, MEMBERS, Cluster, Member
-from lxdnode.node.profiles import db as profile_db
-from lxdnode.node.profiles.records import Profile
+from lxdnode.node.records.instances import SNAPSHOTS, expand
+from lxdnode.node.records.members import CLUSTERS, MEMBERS, Cluster, Member
+from lxdnode.node.records.profiles import Profile
+from lxdnode.node.records.settings import CLUSTER, CLUSTER_EXTRA, SETTINGS, Setting
+from lxdnode.node.records.storage import KIND, POOLS, Pool
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
-from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SETTINGS, Setting
 from lxdnode.node.snapshots.manager import Snapshots
-from lxdnode.node.storage.records import KIND, POOLS, Pool
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.fsm.state import State, apply
 

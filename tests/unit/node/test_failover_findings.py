@@ -14,18 +14,18 @@ from lxdnode.node.diagnostics.instance_checks import check_instances
 from lxdnode.node.diagnostics.status import _failover
 from lxdnode.node.errors import Invalid
 from lxdnode.node.failover import handover, status
-from lxdnode.node.failover.records import LEASES, Lease
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import failover_policy
-from lxdnode.node.instances.records import FAILURES, RUNNING, Failure, expand
-from lxdnode.node.members.records import CLUSTERS, MEMBERS, Cluster, Member
 from lxdnode.node.networks.external.status import Problem
 from lxdnode.node.profiles import db as profile_db
-from lxdnode.node.profiles.records import Profile
 from lxdnode.node.projects import db as project_db
+from lxdnode.node.records.failover import LEASES, Lease
+from lxdnode.node.records.instances import FAILURES, RUNNING, Failure, expand
+from lxdnode.node.records.members import CLUSTERS, MEMBERS, Cluster, Member
+from lxdnode.node.records.profiles import Profile
+from lxdnode.node.records.settings import CLUSTER, CLUSTER_EXTRA, SETTINGS, Setting
+from lxdnode.node.records.storage import KIND, POOLS, Pool
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
-from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SETTINGS, Setting
-from lxdnode.node.storage.records import KIND, POOLS, Pool
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.fsm.state import State
 

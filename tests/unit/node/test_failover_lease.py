@@ -17,22 +17,22 @@ from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.failover import db, status
 from lxdnode.node.failover.monitor import ColdStart
-from lxdnode.node.failover.records import FAILOVERS, HANDOVERS, LEASES, Handover, Lease, PastFailover
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.config.instance_keys import DEFAULT_FAILOVER_INTERVAL, FAILOVER, FAILOVER_INTERVAL
 from lxdnode.node.instances.fencing import lease as lease_module
 from lxdnode.node.instances.fencing import lease_db
 from lxdnode.node.instances.fencing.lease import LeaseHolder
-from lxdnode.node.instances.records import INSTANCES, Expanded, expand
-from lxdnode.node.members.records import CLUSTERS, Cluster
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.profiles import db as profile_db
-from lxdnode.node.profiles.records import Profile
+from lxdnode.node.records.failover import FAILOVERS, HANDOVERS, LEASES, Handover, Lease, PastFailover
+from lxdnode.node.records.instance_keys import DEFAULT_FAILOVER_INTERVAL, FAILOVER, FAILOVER_INTERVAL
+from lxdnode.node.records.instances import INSTANCES, Expanded, expand
+from lxdnode.node.records.members import CLUSTERS, Cluster
+from lxdnode.node.records.profiles import Profile
+from lxdnode.node.records.schema import SCHEMA
+from lxdnode.node.records.settings import CLUSTER, CLUSTER_EXTRA, SETTINGS, Setting
+from lxdnode.node.records.storage import KIND, POOLS, Pool
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
-from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SETTINGS, Setting
-from lxdnode.node.storage.records import KIND, POOLS, Pool
 from lxdnode.node.store.applied_index import WatermarkWriter
-from lxdnode.node.store.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.fsm.transaction import Transaction

@@ -9,7 +9,7 @@ import trio.testing
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.history.history import BACKFILL_RETRY, History
 from lxdnode.node.members.peers import Peers
-from lxdnode.node.members.records import MEMBERS, Member
+from lxdnode.node.records.members import MEMBERS, Member
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.fsm.state import State

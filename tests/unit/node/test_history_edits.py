@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from lxdnode.node.errors import Invalid
 from lxdnode.node.history.edits import edits_of
-from lxdnode.node.instances.records import INSTANCES, Instance
-from lxdnode.node.storage.records import POOLS, VOLUMES, Pool, Volume
+from lxdnode.node.records.instances import INSTANCES, Instance
+from lxdnode.node.records.storage import POOLS, VOLUMES, Pool, Volume
 from lxdnode.node.store.tables import Table, Tx
 from lxdnode.raft.fsm.state import State
 

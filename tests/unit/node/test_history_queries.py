@@ -11,8 +11,8 @@ import pytest
 from lxdnode.drivers.config import HIDDEN
 from lxdnode.node.errors import Invalid
 from lxdnode.node.history.queries import MAX_SHOWN_BYTES, QueryResult, find, parse_query
-from lxdnode.node.profiles.records import PROFILES, Profile
-from lxdnode.node.settings.records import CLUSTER, SETTINGS, Setting
+from lxdnode.node.records.profiles import PROFILES, Profile
+from lxdnode.node.records.settings import CLUSTER, SETTINGS, Setting
 from lxdnode.node.store.tables import COMMIT_MARKERS, Marker, Tx, View
 from lxdnode.raft.fsm.state import State, apply
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION, encode, pack

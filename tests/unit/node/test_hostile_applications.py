@@ -15,8 +15,8 @@ from lxdnode.node.application_updates import unsaved_data
 from lxdnode.node.auth import attachments
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.exports.import_policy import privileged_settings
-from lxdnode.node.images.records import Registry, Remote
 from lxdnode.node.images.registries import login_for
+from lxdnode.node.records.images import Registry, Remote
 from tests.harness.certificates import authority
 
 

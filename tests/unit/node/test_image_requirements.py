@@ -9,8 +9,8 @@ from lxdnode.drivers.linux.cgroup import Layout
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.instances import db
 from lxdnode.node.instances.config.image_requirements import PREFIX, check_container, check_drives, missing_settings
-from lxdnode.node.instances.records import Config, Devices, expand
 from lxdnode.node.profiles import db as profile_db
+from lxdnode.node.records.instances import Config, Devices, expand
 from tests.harness.fakes.container_db import ROOT, ContainerDatabase
 
 VM = "virtual-machine"

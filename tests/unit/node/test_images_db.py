@@ -5,7 +5,7 @@ import pytest
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.auto_update import expired
-from lxdnode.node.images.records import IMAGES, USES, Image, ImageUse
+from lxdnode.node.records.images import IMAGES, USES, Image, ImageUse
 from lxdnode.node.store.tables import View
 from tests.harness.fakes.db import FakeDatabase
 

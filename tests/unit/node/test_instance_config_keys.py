@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from lxdnode.drivers import config
 from lxdnode.drivers.config import InvalidKey, Key, Table
 from lxdnode.drivers.devices.registry import validate_devices
-from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS, parse_allowance, validate_config
+from lxdnode.node.records.instance_keys import INSTANCE_KEYS, parse_allowance, validate_config
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,13 @@ import trio
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.failover import db, status
-from lxdnode.node.failover.records import (
+from lxdnode.node.failover.replication import ReplicaRequest, Replication
+from lxdnode.node.failover.standby import Standby
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import failover_policy, groups
+from lxdnode.node.locks import Locks
+from lxdnode.node.moves import volumes
+from lxdnode.node.records.failover import (
     DIVERGED,
     DIVERGENCES,
     HANDOVERS,
@@ -21,18 +27,12 @@ from lxdnode.node.failover.records import (
     Lease,
     Replica,
 )
-from lxdnode.node.failover.replication import ReplicaRequest, Replication
-from lxdnode.node.failover.standby import Standby
-from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances import failover_policy, groups
-from lxdnode.node.instances.records import INSTANCES, Expanded, Instance, expand
-from lxdnode.node.locks import Locks
-from lxdnode.node.members.records import CLUSTERS, MEMBERS, Cluster, Member
-from lxdnode.node.moves import volumes
-from lxdnode.node.projects.records import PROJECTS, Project
+from lxdnode.node.records.instances import INSTANCES, Expanded, Instance, expand
+from lxdnode.node.records.members import CLUSTERS, MEMBERS, Cluster, Member
+from lxdnode.node.records.projects import PROJECTS, Project
+from lxdnode.node.records.settings import CLUSTER, CLUSTER_EXTRA, SETTINGS, Setting
+from lxdnode.node.records.storage import KIND, POOLS, VOLUMES, Pool, Volume
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
-from lxdnode.node.settings.records import CLUSTER, CLUSTER_EXTRA, SETTINGS, Setting
-from lxdnode.node.storage.records import KIND, POOLS, VOLUMES, Pool, Volume
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.fsm.state import State, apply
 

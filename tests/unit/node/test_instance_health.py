@@ -8,8 +8,8 @@ import pytest
 from lxdnode.drivers.config import InvalidKey
 from lxdnode.drivers.linux.files import Root
 from lxdnode.node.application_updates.unsaved_data import first_unsaved
-from lxdnode.node.instances.config.healthcheck_keys import Check, check_of
-from lxdnode.node.instances.config.instance_keys import validate_config
+from lxdnode.node.records.healthcheck_keys import Check, check_of
+from lxdnode.node.records.instance_keys import validate_config
 
 
 def image_with(**healthcheck: object) -> dict[str, str]:

@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from lxdnode.node.instances.records import INSTANCES, SNAPSHOTS, Instance, InstanceIndex, Snapshot
+from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, Instance, InstanceIndex, Snapshot
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.fsm import state
 from lxdnode.raft.fsm.state import State, apply

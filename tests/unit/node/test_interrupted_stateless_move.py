@@ -15,12 +15,12 @@ from lxdnode.node.evacuation.db import set_stopped_for
 from lxdnode.node.evacuation.manager import Evacuations, Job
 from lxdnode.node.evacuation.steps import EvacuationSteps
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.records import INSTANCES, STOPPED, expand
 from lxdnode.node.instances.running.status_writer import StatusReport
 from lxdnode.node.locks import Locks
 from lxdnode.node.profiles import db as profile_db
-from lxdnode.node.profiles.records import Profile
-from lxdnode.node.storage.records import KIND, POOLS, Pool
+from lxdnode.node.records.instances import INSTANCES, STOPPED, expand
+from lxdnode.node.records.profiles import Profile
+from lxdnode.node.records.storage import KIND, POOLS, Pool
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tasks import TaskRunner
 from lxdnode.node.work_queue import WorkQueue

@@ -2,10 +2,10 @@
 
 import pytest
 
-from lxdnode.node.cluster_resources.records import MemberState
 from lxdnode.node.errors import NodeError
+from lxdnode.node.records.per_member import MemberState
+from lxdnode.node.records.storage import POOLS, Pool
 from lxdnode.node.storage import pools_db
-from lxdnode.node.storage.records import POOLS, Pool
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.fsm.state import State
 

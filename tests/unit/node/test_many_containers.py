@@ -20,11 +20,15 @@ from lxdnode.api.instance_json import InstanceJsonCache, LiveState, render_insta
 from lxdnode.api.responses import sync_list
 from lxdnode.node import trio_util
 from lxdnode.node.auth.grants import ADMIN
-from lxdnode.node.cluster_resources.records import MemberState
 from lxdnode.node.exports.recovery_writer import RecoveryWriter
 from lxdnode.node.instances.config import cloud_init
 from lxdnode.node.instances.placement import placement
-from lxdnode.node.instances.records import (
+from lxdnode.node.networks.manager import Networks
+from lxdnode.node.networks.static_leases import StaticLeases
+from lxdnode.node.offsite_backups.coverage import Coverages
+from lxdnode.node.projects import limits, record_budget
+from lxdnode.node.reconcile.schedules import Job, JobScheduler
+from lxdnode.node.records.instances import (
     INSTANCES,
     KIND,
     SNAPSHOTS,
@@ -36,17 +40,13 @@ from lxdnode.node.instances.records import (
     expand,
     local_instances,
 )
-from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.networks.manager import Networks
-from lxdnode.node.networks.static_leases import StaticLeases
-from lxdnode.node.offsite_backups.coverage import Coverages
-from lxdnode.node.offsite_backups.records import TARGETS, Target
-from lxdnode.node.profiles.records import PROFILES, Profile
-from lxdnode.node.projects import limits, record_budget
-from lxdnode.node.reconcile.schedules import Job, JobScheduler
+from lxdnode.node.records.members import MEMBERS
+from lxdnode.node.records.offsite_backups import TARGETS, Target
+from lxdnode.node.records.per_member import MemberState
+from lxdnode.node.records.profiles import PROFILES, Profile
+from lxdnode.node.records.schema import SCHEMA
+from lxdnode.node.records.storage import POOLS, Pool
 from lxdnode.node.snapshots.scheduler import Scheduler
-from lxdnode.node.storage.records import POOLS, Pool
-from lxdnode.node.store.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import R, Table, Tx
 from lxdnode.node.trio_util import SLICE_SIZE

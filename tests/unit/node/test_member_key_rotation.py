@@ -13,11 +13,11 @@ from lxdnode.node.daemon import _Daemon
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.locks import Locks
 from lxdnode.node.members import db as member_db
-from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.operations.events import Events
+from lxdnode.node.records.members import MEMBERS, Member
+from lxdnode.node.records.schema import SCHEMA
 from lxdnode.node.server.tls_endpoints import Endpoints, Listener
 from lxdnode.node.state import Node
-from lxdnode.node.store.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls import keypair

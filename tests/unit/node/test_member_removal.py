@@ -13,8 +13,8 @@ from lxdnode.node.errors import Unavailable
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.locks import Locks
 from lxdnode.node.members import db as member_db
-from lxdnode.node.members.records import MEMBERS, Member
-from lxdnode.node.store.schema import SCHEMA
+from lxdnode.node.records.members import MEMBERS, Member
+from lxdnode.node.records.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls.keypair import generate

@@ -2,7 +2,7 @@
 
 import pytest
 
-from lxdnode.node.storage.records import Volume, VolumeSnapshot
+from lxdnode.node.records.storage import Volume, VolumeSnapshot
 from lxdnode.node.storage.volume_copies import CopyTarget
 from lxdnode.node.storage.volume_migrations import drop_unsupported_keys, validated_snapshots
 

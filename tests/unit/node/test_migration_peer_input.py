@@ -9,10 +9,10 @@ import trio.testing
 from lxdnode.api.instance_json import render_snapshot
 from lxdnode.node.auth.grants import ADMIN
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances.records import INSTANCES, Instance
 from lxdnode.node.instances.volumes.migration_sink import _snapshot_record
 from lxdnode.node.migration_protocol.messages import Header, Snapshot, decode_subvolumes
 from lxdnode.node.migration_protocol.session import VolumeToSend, send
+from lxdnode.node.records.instances import INSTANCES, Instance
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.fsm.state import State
 

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from lxdnode.node.instances.intents import MoveIntent
-from lxdnode.node.instances.records import Instance
 from lxdnode.node.moves.decisions import Ending, Method, how_to_move, what_ends_move
+from lxdnode.node.records.instances import Instance
 
 
 @pytest.mark.parametrize(

@@ -8,12 +8,12 @@ from unittest.mock import AsyncMock
 import trio
 
 from lxdnode.node.instances.intents import MOVES, MoveIntent
-from lxdnode.node.instances.records import INSTANCES, Instance
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.locks import Locks
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.moves.recovery import MoveRecovery
-from lxdnode.node.store.schema import SCHEMA
+from lxdnode.node.records.instances import INSTANCES, Instance
+from lxdnode.node.records.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.node import RaftNode

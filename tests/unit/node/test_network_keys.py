@@ -6,7 +6,7 @@ import pytest
 from lxdnode.drivers.config import InvalidKey
 from lxdnode.drivers.network import keys
 from lxdnode.node.history.queries import decode_redacted
-from lxdnode.node.networks.records import ENDPOINTS, OverlayEndpoint
+from lxdnode.node.records.networks import ENDPOINTS, OverlayEndpoint
 
 _TUNNEL = {"tunnel.one.protocol": "vxlan"}
 _FAN = {"bridge.mode": "fan"}

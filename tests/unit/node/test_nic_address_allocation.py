@@ -8,7 +8,7 @@ from lxdnode.drivers.network.leases import Lease
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.addresses import ip_allocations
-from lxdnode.node.instances.records import expand
+from lxdnode.node.records.instances import expand
 from tests.harness.fakes.container_db import ContainerDatabase
 
 MAC = "00:16:3e:00:00:01"

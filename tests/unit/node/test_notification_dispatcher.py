@@ -7,7 +7,7 @@ import trio
 
 from lxdnode.node.notifications import dispatcher
 from lxdnode.node.notifications.ledger import Ledger
-from lxdnode.node.notifications.records import Delivery
+from lxdnode.node.records.notifications import Delivery
 
 
 async def test_failed_save_is_retried_with_one_warning(

@@ -8,7 +8,7 @@ import pytest
 from lxdnode.node.errors import Invalid
 from lxdnode.node.notifications import channels, messages
 from lxdnode.node.notifications.ledger import KEEP_ENDED, MAX_ENDED, Ledger
-from lxdnode.node.notifications.records import Channel, Problem
+from lxdnode.node.records.notifications import Channel, Problem
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.fsm.state import State
 

@@ -11,7 +11,8 @@ from lxdnode.node.offsite_backups import catalog
 from lxdnode.node.offsite_backups.catalog import Found
 from lxdnode.node.offsite_backups.coverage import RETRY_INTERVAL, next_attempt
 from lxdnode.node.offsite_backups.manifest import Entry, SavedCluster, SavedObject
-from lxdnode.node.offsite_backups.records import (
+from lxdnode.node.offsite_backups.recovery_plan import Planner
+from lxdnode.node.records.offsite_backups import (
     TARGETS,
     Backup,
     InstanceRef,
@@ -22,7 +23,6 @@ from lxdnode.node.offsite_backups.records import (
     keep_last_name,
     listings,
 )
-from lxdnode.node.offsite_backups.recovery_plan import Planner
 from tests.harness.fakes.db import FakeDatabase
 
 HOUR = 3600

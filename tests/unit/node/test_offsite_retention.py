@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from lxdnode.drivers.storage.snapshot_keys import local_zone
-from lxdnode.node.offsite_backups.records import Backup, Target
 from lxdnode.node.offsite_backups.retention import kept
+from lxdnode.node.records.offsite_backups import Backup, Target
 
 SUNDAY = datetime(2026, 3, 15, 12, tzinfo=local_zone())
 

@@ -12,17 +12,17 @@ from lxdnode.drivers.network.overlay import spec
 from lxdnode.drivers.network.overlay.layout import GATEWAY_HWADDR
 from lxdnode.drivers.network.overlay.rules import chains
 from lxdnode.node.cluster_resources import db as definition_db
-from lxdnode.node.cluster_resources.records import MemberState
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.addresses import ports
-from lxdnode.node.instances.records import INSTANCES, expand
 from lxdnode.node.networks import acls, used_by
 from lxdnode.node.networks import db as network_db
-from lxdnode.node.networks.records import NETWORKS, NOUN, OVERLAY, PORT_BACKLOG, PORTS, Acl, Network, Port, ports_of
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.projects import addresses, admission
 from lxdnode.node.projects import db as project_db
+from lxdnode.node.records.instances import INSTANCES, expand
+from lxdnode.node.records.networks import NETWORKS, NOUN, OVERLAY, PORT_BACKLOG, PORTS, Acl, Network, Port, ports_of
+from lxdnode.node.records.per_member import MemberState
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.fsm.state import apply
 from lxdnode.raft.fsm.transaction import TRANSACTION_LIMIT, Conflict, encode

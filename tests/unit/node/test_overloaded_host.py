@@ -17,9 +17,9 @@ from lxdnode.drivers.lxc import containers
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.instances import states
 from lxdnode.node.instances.lxc.limits import CgroupLimits
-from lxdnode.node.instances.records import Instance
 from lxdnode.node.instances.running import address_conflicts
 from lxdnode.node.members import peers
+from lxdnode.node.records.instances import Instance
 
 
 async def list_states(monkeypatch: pytest.MonkeyPatch, seconds: Mapping[str, float]) -> set[str]:

@@ -11,7 +11,7 @@ import trio.testing
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.http.connection import request
 from lxdnode.node.members.peers import Peers, dial
-from lxdnode.node.members.records import MEMBERS, Member
+from lxdnode.node.records.members import MEMBERS, Member
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls import keypair

@@ -10,8 +10,8 @@ import trio
 from lxdnode.node.instances.lifecycle.profile_changes import _SIZES, ProfileChanges
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.locks import Locks
-from lxdnode.node.profiles.records import PROFILES, Profile
-from lxdnode.node.store.schema import SCHEMA
+from lxdnode.node.records.profiles import PROFILES, Profile
+from lxdnode.node.records.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.raft.node import RaftNode
 from tests.harness.raft.cluster import change

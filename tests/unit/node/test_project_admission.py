@@ -15,17 +15,17 @@ from lxdnode.drivers.storage import archive
 from lxdnode.node.errors import Forbidden, Invalid, TooLarge
 from lxdnode.node.exports import importer
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS
-from lxdnode.node.instances.records import INSTANCES, expand
-from lxdnode.node.networks.records import FORWARDS, NETWORKS, Forward, Network
 from lxdnode.node.profiles import db as profile_db
-from lxdnode.node.profiles.records import Profile
 from lxdnode.node.projects import addresses, admission, limits, record_budget, restrictions
 from lxdnode.node.projects import db as project_db
 from lxdnode.node.projects.keys import FEATURES, PROJECT_KEYS
-from lxdnode.node.projects.records import Project
 from lxdnode.node.projects.uploads import Upload
-from lxdnode.node.storage.records import VOLUMES, Volume
+from lxdnode.node.records.instance_keys import INSTANCE_KEYS
+from lxdnode.node.records.instances import INSTANCES, expand
+from lxdnode.node.records.networks import FORWARDS, NETWORKS, Forward, Network
+from lxdnode.node.records.profiles import Profile
+from lxdnode.node.records.projects import Project
+from lxdnode.node.records.storage import VOLUMES, Volume
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.fsm.state import apply
 from lxdnode.raft.fsm.transaction import Conflict

@@ -2,7 +2,7 @@
 
 import pytest
 
-from lxdnode.node.storage.records import VolumeSnapshot
+from lxdnode.node.records.storage import VolumeSnapshot
 from lxdnode.node.storage.transfer import compare_snapshots
 
 SECOND = 1_700_000_000

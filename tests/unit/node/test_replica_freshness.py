@@ -14,7 +14,7 @@ from lxdnode.drivers.storage.replicas import Captured
 from lxdnode.drivers.storage.zfs.replicas import current_snapshots
 from lxdnode.node.failover import freshness
 from lxdnode.node.failover.change_detection import ChangeDetector
-from lxdnode.node.failover.records import Copy, Replica, VolumeRef
+from lxdnode.node.records.failover import Copy, Replica, VolumeRef
 
 
 def replica(*names: str) -> Replica:

@@ -21,10 +21,10 @@ from lxdnode.drivers.images.metadata import dump_yaml
 from lxdnode.drivers.storage.snapshot_keys import check_pattern
 from lxdnode.node.errors import Invalid, TooLarge
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.instances.records import Snapshot, expand
 from lxdnode.node.profiles import bounds
 from lxdnode.node.profiles import db as profile_db
-from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.records.instances import Snapshot, expand
+from lxdnode.node.records.profiles import PROFILES, Profile
 from lxdnode.node.store.evaluation import Evaluator
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.fsm.state import State

@@ -6,7 +6,7 @@ import pytest
 
 from lxdnode.node.errors import NodeError
 from lxdnode.node.offsite_backups.restore_plan import Existing, RestoreOptions, fate_of
-from lxdnode.node.storage.records import Volume
+from lxdnode.node.records.storage import Volume
 
 SAME = {"is_same": True}
 SERVING = {"others": ["b"]}

@@ -18,7 +18,7 @@ from lxdnode.node.cluster.resync import (
     save_membership,
 )
 from lxdnode.node.local_state import LocalState
-from lxdnode.node.members.records import CLUSTER, CLUSTERS, MEMBERS, Cluster, Member
+from lxdnode.node.records.members import CLUSTER, CLUSTERS, MEMBERS, Cluster, Member
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tasks import Task, TaskRunner
 from lxdnode.node.tls import keypair

@@ -10,9 +10,9 @@ from lxdnode.drivers.errors import InvalidSetting
 from lxdnode.drivers.oci import process
 from lxdnode.node.errors import CommandRefused, Invalid
 from lxdnode.node.healthchecks import probes
-from lxdnode.node.instances.config.healthcheck_keys import check_of
-from lxdnode.node.instances.config.instance_keys import INSTANCE_KEYS, validate_config
 from lxdnode.node.notifications.channels import KEYS
+from lxdnode.node.records.healthcheck_keys import check_of
+from lxdnode.node.records.instance_keys import INSTANCE_KEYS, validate_config
 from lxdnode.node.settings import db as setting_db
 from lxdnode.node.settings.keys import SERVER_KEYS
 

@@ -9,13 +9,13 @@ from lxdnode.node.certificates import db as certificate_db
 from lxdnode.node.cluster.accept_join import check_certificate
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NodeError, NotFound
 from lxdnode.node.members import db as member_db
-from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.profiles import db as profile_db
-from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.records import schema_version
+from lxdnode.node.records.members import MEMBERS, Member
+from lxdnode.node.records.profiles import PROFILES, Profile
 from lxdnode.node.settings import db as setting_db
 from lxdnode.node.settings.keys import PASSWORD, hash_password, matches_password, render, with_port
 from lxdnode.node.settings.settings import effective, value_of
-from lxdnode.node.store import schema_version
 from lxdnode.node.tls.keypair import generate
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 from tests.harness.fakes.db import FakeDatabase

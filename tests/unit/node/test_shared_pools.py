@@ -12,11 +12,11 @@ import trio.testing
 from lxdnode.drivers.storage.ceph.driver import Ceph
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.locks import Locks
+from lxdnode.node.records.schema import SCHEMA
+from lxdnode.node.records.storage import KIND, Pool
 from lxdnode.node.storage import pools_db, volumes_db
 from lxdnode.node.storage.pools import Pools
-from lxdnode.node.storage.records import KIND, Pool
 from lxdnode.node.storage.shared_pools import SharedPools
-from lxdnode.node.store.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from tests.harness.raft.cluster import Cluster, within
 

@@ -10,7 +10,7 @@ import pytest
 from lxdnode.drivers.config import InvalidKey
 from lxdnode.drivers.storage import snapshot_keys
 from lxdnode.drivers.storage.snapshot_keys import next_due, snapshot_name
-from lxdnode.node.instances.config.instance_keys import validate_config
+from lxdnode.node.records.instance_keys import validate_config
 
 MONDAY = datetime(2030, 1, 7, tzinfo=UTC)
 HOUR, DAY = 3600, 86400

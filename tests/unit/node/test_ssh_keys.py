@@ -5,8 +5,8 @@ import yaml
 
 from lxdnode.drivers.config import InvalidKey
 from lxdnode.drivers.errors import DriverError
-from lxdnode.node.instances.config.instance_keys import validate_config
-from lxdnode.node.instances.config.ssh_keys import PREFIX, merge
+from lxdnode.node.records.instance_keys import validate_config
+from lxdnode.node.records.ssh_keys import PREFIX, merge
 
 KEY = "ssh-ed25519 AAAAC3 laptop: #1"
 CONFIG = {PREFIX + "a": f"bob:{KEY}\n", PREFIX + "b": "bob:gh:bob", PREFIX + "c": "none"}

@@ -11,11 +11,11 @@ from msgspec.structs import replace
 from lxdnode.drivers.network import dnsmasq
 from lxdnode.drivers.network.dnsmasq import StaticLease
 from lxdnode.drivers.network.network import Network as Bridge
-from lxdnode.node.instances.records import INSTANCES, STATUS, Expanded, Instance, Status, expand
 from lxdnode.node.networks import static_leases
 from lxdnode.node.networks.static_leases import LeaseWriter, NetworkLeases, StaticLeases, needs_reload
-from lxdnode.node.profiles.records import PROFILES, Profile
-from lxdnode.node.store.schema import SCHEMA
+from lxdnode.node.records.instances import INSTANCES, STATUS, Expanded, Instance, Status, expand
+from lxdnode.node.records.profiles import PROFILES, Profile
+from lxdnode.node.records.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import REFS, Marker, R, Table, View
 from lxdnode.raft.fsm import state

@@ -10,8 +10,8 @@ import trio
 
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import AlreadyDone, Invalid, Unavailable
-from lxdnode.node.profiles.records import PROFILES, Profile
-from lxdnode.node.store.schema import SCHEMA
+from lxdnode.node.records.profiles import PROFILES, Profile
+from lxdnode.node.records.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.errors import NotProposed, OutcomeUnknown

@@ -6,12 +6,12 @@ from functools import partial
 
 import pytest
 
-from lxdnode.node.instances.records import INSTANCES, STATUS, Instance, Status
-from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.projects import db as project_db
 from lxdnode.node.projects import trash
-from lxdnode.node.projects.records import project_id
-from lxdnode.node.storage.records import VOLUMES, Volume, VolumePhase, name_index
+from lxdnode.node.records.instances import INSTANCES, STATUS, Instance, Status
+from lxdnode.node.records.members import MEMBERS, Member
+from lxdnode.node.records.projects import project_id
+from lxdnode.node.records.storage import VOLUMES, Volume, VolumePhase, name_index
 from lxdnode.node.store.tables import Tx
 from tests.harness.fakes.container_db import ContainerDatabase
 

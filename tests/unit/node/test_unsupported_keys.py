@@ -8,10 +8,10 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.lxc import seccomp
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.instances.config import unsupported_keys
-from lxdnode.node.instances.config.instance_keys import validate_config
-from lxdnode.node.instances.records import expand
 from lxdnode.node.profiles import db as profile_db
-from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.records.instance_keys import validate_config
+from lxdnode.node.records.instances import expand
+from lxdnode.node.records.profiles import PROFILES, Profile
 from tests.harness.fakes.container_db import ContainerDatabase
 
 MACVLAN = {"type": "nic", "nictype": "macvlan", "parent": "eth0"}

@@ -20,15 +20,15 @@ from lxdnode.drivers.storage.ceph.driver import Ceph
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.local_state import LocalState
 from lxdnode.node.locks import Action, Locks
+from lxdnode.node.records.schema import SCHEMA
+from lxdnode.node.records.storage import KIND, POOLS, VOLUMES, Pool, Volume
 from lxdnode.node.storage import transfer, volumes_db
 from lxdnode.node.storage.disk_limits import DiskLimit
-from lxdnode.node.storage.records import KIND, POOLS, VOLUMES, Pool, Volume
 from lxdnode.node.storage.shared_pools import SharedPools
 from lxdnode.node.storage.volume_copies import CopySource, CopyTarget, VolumeCopies
 from lxdnode.node.storage.volumes import Volumes
 from lxdnode.node.store.applied_index import WatermarkWriter
 from lxdnode.node.store.deletion_retries import DeletionRetries
-from lxdnode.node.store.schema import SCHEMA
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
 from tests.harness.raft.cluster import Cluster, within

@@ -23,8 +23,8 @@ from lxdnode.node.instances.addresses.maas.devices import (
     sync_device,
 )
 from lxdnode.node.instances.config import volatile
-from lxdnode.node.instances.records import INSTANCES, Expanded, expand, find_qualified
-from lxdnode.node.offsite_backups.records import is_paused
+from lxdnode.node.records.instances import INSTANCES, Expanded, expand, find_qualified
+from lxdnode.node.records.offsite_backups import is_paused
 from lxdnode.node.state import Node
 from lxdnode.node.work_queue import JobKind
 

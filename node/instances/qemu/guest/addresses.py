@@ -14,7 +14,7 @@ from lxdnode.drivers.linux.netlink import Address
 from lxdnode.drivers.network import leases, network
 from lxdnode.drivers.network.overlay.namespace import Namespace
 from lxdnode.node.errors import NotFound
-from lxdnode.node.networks.records import NETWORKS, ports_of
+from lxdnode.node.records.networks import NETWORKS, ports_of
 from lxdnode.node.state import Node
 
 

@@ -18,11 +18,11 @@ from lxdnode.drivers.qemu import vsock
 from lxdnode.drivers.qemu.host import find_agent
 from lxdnode.drivers.qemu.qmp import Monitor
 from lxdnode.node.errors import NodeError
-from lxdnode.node.instances.config.instance_keys import allows_guest_api
 from lxdnode.node.instances.driver.handle import DEVLXD_EVENT_TYPES, DevlxdHandler, InstanceHandle, InstancePaths
 from lxdnode.node.instances.qemu.guest import credentials, share
 from lxdnode.node.instances.qemu.guest.agent import NOT_RUNNING, Agent, time_limit
-from lxdnode.node.instances.records import INSTANCES, STATUS, Expanded
+from lxdnode.node.records.instance_keys import allows_guest_api
+from lxdnode.node.records.instances import INSTANCES, STATUS, Expanded
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
 

@@ -21,7 +21,7 @@ from lxdnode.drivers.qemu.host import find_agent
 from lxdnode.drivers.qemu.vsock import HOST_CID
 from lxdnode.node.instances.config import cloud_init, templates, volatile
 from lxdnode.node.instances.qemu.guest.credentials import Credentials
-from lxdnode.node.instances.records import Expanded
+from lxdnode.node.records.instances import Expanded
 
 PENDING_TRIGGER = "pending-trigger"
 _MAX_TRIGGER_LENGTH = 4096

@@ -13,9 +13,9 @@ from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.storage import keys, registry
 from lxdnode.drivers.storage.base import ContentType, Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
-from lxdnode.node.cluster_resources.records import ClusterResource, ErrorMessages, ResourceType
-from lxdnode.node.members.records import MEMBERS, STANDALONE
-from lxdnode.node.projects.records import qualify
+from lxdnode.node.records.members import MEMBERS, STANDALONE
+from lxdnode.node.records.per_member import ClusterResource, ErrorMessages, ResourceType
+from lxdnode.node.records.projects import qualify
 from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Record, Table, View, names_group
 
 VolumeKind = Literal["custom", "image", "container"]

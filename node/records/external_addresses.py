@@ -7,7 +7,7 @@ from typing import Literal, NamedTuple
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.network.external import balancing
 from lxdnode.drivers.network.external.balancing import Backend, BalancedPort, Distribution
-from lxdnode.node.networks.records import FORWARDS, NETWORKS, Forward, Network
+from lxdnode.node.records.networks import FORWARDS, NETWORKS, Forward, Network
 from lxdnode.node.store.tables import Record, Table, View
 
 

@@ -35,7 +35,7 @@ from lxdnode.drivers.network.keys import domain_name
 from lxdnode.drivers.oci.process import check_command, check_directory, check_variable_names
 from lxdnode.drivers.storage.keys import check_expiry
 from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, check_backup_schedule, check_pattern, check_schedule
-from lxdnode.node.instances.config import healthcheck_keys, ssh_keys
+from lxdnode.node.records import healthcheck_keys, ssh_keys
 
 UNPRIVILEGED_ONLY = "LXD_UNPRIVILEGED_ONLY"
 """Daemon environment variable that, if `true`, requires every container to use a user namespace."""

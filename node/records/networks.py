@@ -8,9 +8,9 @@ from lxdnode.drivers.network import dns_aliases, dnsmasq, forwards
 from lxdnode.drivers.network.acl import Rule
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import ANY_TYPE, NETWORK
-from lxdnode.node.cluster_resources.records import ClusterResource, ErrorMessages, ResourceType
 from lxdnode.node.errors import Invalid
-from lxdnode.node.projects.records import NETWORKS_FEATURE, effective_project
+from lxdnode.node.records.per_member import ClusterResource, ErrorMessages, ResourceType
+from lxdnode.node.records.projects import NETWORKS_FEATURE, effective_project
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Record, Table, View
 
 OVERLAY = "overlay"

@@ -1,7 +1,7 @@
 """Negotiate the cluster schema version from the versions that the members support (raft/DESIGN.md, "Versions")."""
 
 from lxdnode.node.errors import Invalid
-from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.records.members import MEMBERS
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 

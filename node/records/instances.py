@@ -17,9 +17,9 @@ from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.linux.idmap import IdMap, decode
 from lxdnode.node.errors import NotFound, instance_busy
-from lxdnode.node.networks.records import find_network, network_project
-from lxdnode.node.profiles.records import PROFILES, Profile
-from lxdnode.node.projects.records import qualify, split_qualified
+from lxdnode.node.records.networks import find_network, network_project
+from lxdnode.node.records.profiles import PROFILES, Profile
+from lxdnode.node.records.projects import qualify, split_qualified
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Record, Table, View
 from lxdnode.raft.fsm.state import Key, State
 from lxdnode.raft.node import RaftNode

@@ -16,11 +16,11 @@ from urllib.parse import quote
 
 import trio
 
-from lxdnode.node.auth.records import GROUPS, IDENTITIES, PROVIDER_GROUPS, Group, IdentityRecord, ProviderGroup
-from lxdnode.node.certificates.records import CERTIFICATES, METRICS_CERTIFICATES, Certificate
-from lxdnode.node.cluster_resources.records import ClusterResource
-from lxdnode.node.images.records import ALIASES, IMAGES, REGISTRIES, Alias, Image, Registry
-from lxdnode.node.instances.records import (
+from lxdnode.node.records.auth import GROUPS, IDENTITIES, PROVIDER_GROUPS, Group, IdentityRecord, ProviderGroup
+from lxdnode.node.records.certificates import CERTIFICATES, METRICS_CERTIFICATES, Certificate
+from lxdnode.node.records.external_addresses import LOAD_BALANCERS, LoadBalancer
+from lxdnode.node.records.images import ALIASES, IMAGES, REGISTRIES, Alias, Image, Registry
+from lxdnode.node.records.instances import (
     BACKUPS,
     INSTANCES,
     PLACEMENT_GROUPS,
@@ -30,13 +30,13 @@ from lxdnode.node.instances.records import (
     PlacementGroup,
     Snapshot,
 )
-from lxdnode.node.members.records import MEMBERS, SERVING, STANDALONE, Member
-from lxdnode.node.networks.external.records import LOAD_BALANCERS, LoadBalancer
-from lxdnode.node.networks.records import ACLS, FORWARDS, NETWORKS, Acl, Forward
-from lxdnode.node.notifications.records import CHANNELS, Channel
-from lxdnode.node.profiles.records import PROFILES, Profile
-from lxdnode.node.projects.records import PROJECTS, Project, with_project
-from lxdnode.node.storage.records import (
+from lxdnode.node.records.members import MEMBERS, SERVING, STANDALONE, Member
+from lxdnode.node.records.networks import ACLS, FORWARDS, NETWORKS, Acl, Forward
+from lxdnode.node.records.notifications import CHANNELS, Channel
+from lxdnode.node.records.per_member import ClusterResource
+from lxdnode.node.records.profiles import PROFILES, Profile
+from lxdnode.node.records.projects import PROJECTS, Project, with_project
+from lxdnode.node.records.storage import (
     POOLS,
     VOLUME_BACKUPS,
     VOLUME_SNAPSHOTS,

@@ -2,9 +2,9 @@
 
 import msgspec
 
-from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.store import lifecycle_events
-from lxdnode.node.store.schema_version import outdated_message, unreleased_peer_message
+from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.members import MEMBERS
+from lxdnode.node.records.schema_version import outdated_message, unreleased_peer_message
 from lxdnode.node.store.store import Schema
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.fsm.transaction import Transaction

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import Literal
 
 from lxdnode.drivers.storage.base import Kind
-from lxdnode.node.storage.records import Volume
+from lxdnode.node.records.storage import Volume
 from lxdnode.node.store.tables import Record, Table, View
 
 FAILING_OVER = "failover"
