@@ -20,6 +20,7 @@ from lxdnode.node.projects import trash
 from lxdnode.node.records.instances import Status
 from lxdnode.node.records.members import settings_of
 from lxdnode.node.records.projects import project_names
+from lxdnode.node.records.trash import TRASH, Entry
 from lxdnode.node.store.tables import Tx, View, in_batches
 from lxdnode.node.timeutil import to_datetime
 from lxdnode.node.trio_util import Sliced
@@ -135,7 +136,7 @@ async def delete_entry(request: ApiRequest) -> Response:
     id = request.arguments["id"]
 
     def delete(tx: Tx) -> None:
-        entry = tx.get(trash.TRASH, id)
+        entry = tx.get(TRASH, id)
         trash.delete(tx, request.project, id)  # First, so that another project's entry is not found.
         assert entry is not None
         request.require(_DELETE[entry.type])
@@ -144,7 +145,7 @@ async def delete_entry(request: ApiRequest) -> Response:
     return empty()
 
 
-def _render(request: ApiRequest, view: View, id: str, entry: trash.Entry) -> TrashEntry:
+def _render(request: ApiRequest, view: View, id: str, entry: Entry) -> TrashEntry:
     return TrashEntry(
         id=id,
         type=entry.type,

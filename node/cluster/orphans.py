@@ -37,13 +37,13 @@ from lxdnode.node.instances.config.validation import find_profiles_for_create, p
 from lxdnode.node.instances.config.volatile import UUID
 from lxdnode.node.instances.intents import is_receiving
 from lxdnode.node.members.db import name_of
-from lxdnode.node.projects import trash
 from lxdnode.node.records.failover import DIVERGED, Divergence, VolumeRef
 from lxdnode.node.records.instance_keys import FAILOVER
 from lxdnode.node.records.instances import INSTANCES, KIND, Devices, apply_profiles, find_qualified
 from lxdnode.node.records.projects import find_project, project_names, split_qualified
 from lxdnode.node.records.storage import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot
 from lxdnode.node.records.storage import Volume as Custom
+from lxdnode.node.records.trash import TRASH
 from lxdnode.node.state import Node
 from lxdnode.node.storage import name_reservations, volumes_db
 from lxdnode.node.storage.snapshots_db import check_name_available
@@ -301,7 +301,7 @@ class Orphans:
             )
             return id
         _check_name(tx, orphan)
-        is_free = recovered.id and not tx.get(INSTANCES, recovered.id) and not tx.get(trash.TRASH, recovered.id)
+        is_free = recovered.id and not tx.get(INSTANCES, recovered.id) and not tx.get(TRASH, recovered.id)
         id = recovered.id if is_free else str(uuid.uuid4())
         spec = replace(importer.spec_from_backup(project, name, saved, ""), volume=keys, volume_description=description)
         instance_db.reserve(tx, id, dataclasses.replace(spec, is_adopted=True), self._instances.host, "")

@@ -32,6 +32,7 @@ from lxdnode.node.records.networks import FORWARDS, NETWORKS
 from lxdnode.node.records.projects import qualify
 from lxdnode.node.records.schema_version import check_not_too_old
 from lxdnode.node.records.storage import POOLS, VOLUMES
+from lxdnode.node.records.trash import TRASH
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft import recovery
@@ -388,7 +389,7 @@ def _inventory(view: View, names: View) -> Iterator[tuple[str, int | None]]:
             if volume.kind == "custom":
                 name = qualify(volume.project, volume.name)
                 yield f"volume {pool.name}/{name} of {member_db.name_of(names, volume.member)}", volume.member
-    for _, entry in view.all(trash.TRASH):
+    for _, entry in view.all(TRASH):
         if trash.is_restorable(view, entry):
             owner = member_db.name_of(names, entry.member)
             yield f"deleted {entry.type} {entry.name} ({entry.stored_as}) of {owner}", entry.member

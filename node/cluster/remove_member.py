@@ -28,6 +28,7 @@ from lxdnode.node.records.instances import INSTANCES
 from lxdnode.node.records.members import MEMBERS, Member
 from lxdnode.node.records.networks import NETWORKS
 from lxdnode.node.records.storage import POOLS, VOLUME_SNAPSHOTS, VOLUMES
+from lxdnode.node.records.trash import TRASH
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.store.tables import Tx, View, in_batches
@@ -166,17 +167,17 @@ class MemberRemovals:
         def vacate(tx: Tx, ids: list[str]) -> None:
             heir = min(set(active_member_ids(tx)) - {departing.number}, default=None)
             for id in ids:
-                if (entry := tx.get(trash.TRASH, id)) is None or entry.in_transit:
+                if (entry := tx.get(TRASH, id)) is None or entry.in_transit:
                     continue
                 if heir and (pool := tx.get(POOLS, entry.pool)) and registry.find(pool.driver).is_shared:
-                    tx.put(trash.TRASH, id, msgspec.structs.replace(entry, member=heir))
+                    tx.put(TRASH, id, msgspec.structs.replace(entry, member=heir))
                 else:
                     trash.discard(tx, [id], "member removed")
 
         def left() -> list[str]:
             return [id for id, _entry in trash.on_member(node.store.view(), departing.number)]
 
-        async with node.log.watch(trash.TRASH.name) as changes:
+        async with node.log.watch(TRASH.name) as changes:
             for ids in in_batches(left()):
                 await node.store.transact(partial(vacate, ids=ids), requestor=requestor, request="remove member")
             while left():
@@ -349,7 +350,7 @@ async def delete_member_records(node: Node, resources: ResourceManagers, number:
 
 def _trash_deletions(view: View, number: int) -> Iterator[TxFunction]:
     def unless_taken_over(id: str, rule: TxFunction, tx: Tx) -> None:
-        if (entry := tx.get(trash.TRASH, id)) and entry.member == number:
+        if (entry := tx.get(TRASH, id)) and entry.member == number:
             rule(tx)
 
     for id, entry in trash.on_member(view, number):

@@ -18,6 +18,7 @@ from lxdnode.node.records.instances import INSTANCES
 from lxdnode.node.records.members import MEMBERS
 from lxdnode.node.records.projects import project_names
 from lxdnode.node.records.storage import NOUN, POOLS, VOLUME_SNAPSHOTS, VOLUMES, Pool
+from lxdnode.node.records.trash import TRASH
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
@@ -124,7 +125,7 @@ def drop_in_progress(tx: Tx, member: int) -> None:
     operations have since ended with an unknown outcome. Crash recovery would treat them as interrupted, and delete
     whatever data has the name by now. Without a record, that data is listed as orphaned instead.
     """
-    for id, entry in list(tx.all(trash.TRASH)):
+    for id, entry in list(tx.all(TRASH)):
         if entry.in_transit:
             trash.delete_records(tx, id)
     _drop_instances(tx, member)

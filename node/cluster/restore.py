@@ -45,6 +45,7 @@ from lxdnode.node.records.networks import NETWORKS, NOUN
 from lxdnode.node.records.per_member import MemberState
 from lxdnode.node.records.settings import CLUSTER, CLUSTER_EXTRA, SECRET_GROUP, SETTINGS, Setting, member_group
 from lxdnode.node.records.storage import VOLUMES
+from lxdnode.node.records.trash import CONTENTS, TRASH
 from lxdnode.node.settings import candid, oidc
 from lxdnode.node.settings.db import advertised_address
 from lxdnode.node.settings.keys import (
@@ -113,11 +114,11 @@ class RestoredDatabase:
         """Keep this member's trash entries that are newer than the backup, if it has their projects and pools."""
         tx = self.tx
         for id, entry in trash.on_member(self._present, self.member):
-            contents = self._present.get(trash.CONTENTS, id)
-            has_record = tx.get(trash.TRASH, id) or tx.get(INSTANCES, id) or tx.get(VOLUMES, id, entry.pool)
+            contents = self._present.get(CONTENTS, id)
+            has_record = tx.get(TRASH, id) or tx.get(INSTANCES, id) or tx.get(VOLUMES, id, entry.pool)
             if contents and not has_record and trash.is_restorable(tx, entry):
                 trash.insert(tx, id, entry)
-                tx.put(trash.CONTENTS, id, contents)
+                tx.put(CONTENTS, id, contents)
                 for key, snapshot in self._present.all(table := trash.snapshot_table(entry), id):
                     tx.put(table, key, snapshot, id)
 

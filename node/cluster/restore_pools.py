@@ -34,6 +34,7 @@ from lxdnode.node.records.storage import (
     to_driver_snapshot,
     to_driver_volume,
 )
+from lxdnode.node.records.trash import TRASH
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.store.tables import Tx, View
@@ -179,7 +180,7 @@ async def _remove_if_empty(driver: Driver) -> None:
 
 def _recorded_volumes(tx: Tx, pool_id: str, pool: str) -> Iterator[tuple[Volume, Callable[[], None]]]:
     """Yield each volume and snapshot that is recorded in a pool, with a function that deletes its records."""
-    for id, entry in tx.all(trash.TRASH):
+    for id, entry in tx.all(TRASH):
         if entry.pool == pool_id:
             yield trash.volumes_of(tx, id, entry)[-1], partial(trash.delete_records, tx, id)
     for id, instance in tx.all(INSTANCES):

@@ -21,6 +21,7 @@ from lxdnode.node.projects import trash
 from lxdnode.node.records.networks import NETWORKS
 from lxdnode.node.records.projects import qualify, with_project
 from lxdnode.node.records.storage import POOLS
+from lxdnode.node.records.trash import TRASH
 from lxdnode.node.storage.usage_monitor import WARN_THRESHOLD
 
 _FULL = 0.99
@@ -124,7 +125,7 @@ async def check_trash(context: Context) -> list[Finding]:
         now = context.daemon.node.store.view() if context.daemon else view  # A restore may have begun meanwhile.
         for id, entry in in_pool:
             volume = trash.volumes_of(view, id, entry)[-1]
-            if volume not in existing and now.revision(trash.TRASH, id) == view.revision(trash.TRASH, id):
+            if volume not in existing and now.revision(TRASH, id) == view.revision(TRASH, id):
                 project = trash.project_name(view, entry)
                 message = (
                     f'The deleted {entry.type} "{entry.name}" cannot be restored: {driver.location(volume)} is gone'

@@ -75,6 +75,7 @@ from lxdnode.node.records.projects import (
     with_project,
 )
 from lxdnode.node.records.storage import POOLS
+from lxdnode.node.records.trash import Contents
 from lxdnode.node.storage import backup_db, disks
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 
@@ -561,9 +562,9 @@ def add_to_trash(tx: Tx, id: str, requestor: str) -> None:
         trash.add(tx, id, instance.record, instance.record.pool, allocations, requestor)
 
 
-def _trash_contents(view: View, id: str) -> trash.Contents:
+def _trash_contents(view: View, id: str) -> Contents:
     instance = expand(view, id)
-    return trash.Contents(
+    return Contents(
         instance=instance.record,
         status=instance.status,
         profiles=instance.profiles,

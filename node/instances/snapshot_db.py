@@ -14,7 +14,7 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.node.errors import AlreadyExists, NodeError, NotFound
 from lxdnode.node.instances.config.volatile import split
 from lxdnode.node.profiles import bounds
-from lxdnode.node.projects import restrictions, trash
+from lxdnode.node.projects import restrictions
 from lxdnode.node.records.instances import (
     INSTANCES,
     SNAPSHOTS,
@@ -28,6 +28,7 @@ from lxdnode.node.records.instances import (
     check_created,
 )
 from lxdnode.node.records.profiles import PROFILES
+from lxdnode.node.records.trash import TRASH
 from lxdnode.node.storage import disks
 from lxdnode.node.storage.snapshots_db import check_name
 from lxdnode.node.store.tables import Tx, View, in_batches
@@ -260,7 +261,7 @@ def delete_all_records(tx: Tx, instance: str) -> None:
 def _delete_with_instance(tx: Tx, instance: str, ids: Iterable[str]) -> None:
     """Delete snapshot records, or only release their names if the instance goes to the trash."""
     owner = tx.get(INSTANCES, instance)
-    if owner is None or tx.get(trash.TRASH, instance) is None:
+    if owner is None or tx.get(TRASH, instance) is None:
         for id in ids:
             delete_record(tx, instance, id)
         return

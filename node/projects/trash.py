@@ -1,4 +1,4 @@
-"""Records and transaction functions of the trash, which keeps deleted instances and custom volumes (doc/trash.md).
+"""Queries and transaction functions of the trash, which keeps deleted instances and custom volumes (doc/trash.md).
 
 An entry has the ID of its object, and the snapshot records stay where they are. The entry is written when the deletion
 begins and removed when a restore ends, and is `in_transit` while the object has a record too. Whatever removes the data
@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Literal
+from typing import Any
 
 import msgspec
 
@@ -24,7 +24,7 @@ from lxdnode.node.errors import Invalid, NotFound
 from lxdnode.node.projects import limits, record_budget
 from lxdnode.node.projects.restrictions import is_restricted
 from lxdnode.node.records import lifecycle_events
-from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, Instance, InstanceIndex, Status
+from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, Instance, InstanceIndex
 from lxdnode.node.records.projects import (
     PROJECTS,
     find_project,
@@ -43,11 +43,11 @@ from lxdnode.node.records.storage import (
     to_driver_snapshot,
     volume_prefix,
 )
+from lxdnode.node.records.trash import CONTENTS, TRASH, Contents, Entry
 from lxdnode.node.settings.keys import TRASH_RETENTION
 from lxdnode.node.settings.settings import value_of
-from lxdnode.node.store.tables import Record, Table, Tx, View, in_batches
+from lxdnode.node.store.tables import Table, Tx, View, in_batches
 
-EntryType = Literal["instance", "volume"]
 RESTRICTED_ENTRIES = 500
 """The most entries that a restricted project keeps. Each can cost its member a mounted file system."""
 _MAX_DISCARDS = 200
@@ -55,56 +55,6 @@ _MAX_DISCARDS = 200
 _STORED_NAME = "trashed"
 """Name index from the name of an entry's volume on the host to the entry's ID."""
 _NAME_PREFIX = "trash-"
-
-
-class Entry(Record, frozen=True):
-    """Database record of a deleted instance or custom volume, keyed by its ID. Times are Unix timestamps.
-
-    Attributes:
-        project: ID of the project, whose name may be changed or reused.
-        pool: ID of the pool.
-        member: ID of the member that has the data, or that deletes it from a shared pool.
-        stored_as: Name of the volume on the host. `lxd-node adopt` accepts it, should the record be lost.
-        size: Bytes that the object allocated from `limits.disk`, or 0 if it had no size.
-        record_size: Bytes that its records count towards `limits.database`.
-        in_transit: The object has a record too, because it is being deleted or restored.
-        is_discarded: The data is to be deleted. This is final.
-    """
-
-    type: EntryType
-    name: str
-    project: str
-    pool: str
-    member: int
-    stored_as: str
-    deleted_at: float
-    deleted_by: str
-    expires_at: float
-    size: int = 0
-    record_size: int = 0
-    in_transit: bool = True
-    is_discarded: bool = False
-
-
-class Contents(Record, frozen=True):
-    """The last records of a deleted object, keyed like its `Entry`. They can be large, and are written only once.
-
-    Attributes:
-        profiles: The names of the instance's profiles, in the order of their IDs in its record.
-        volumes: The IDs of the instance's attached custom volumes, by device.
-        overlay_addresses: The IP addresses of the instance's NICs on overlays, by device.
-    """
-
-    instance: Instance | None = None
-    status: Status | None = None
-    profiles: list[str] = []
-    volumes: dict[str, str] = {}
-    overlay_addresses: dict[str, list[str]] = {}
-    volume: Volume | None = None
-
-
-TRASH = Table("trash", Entry, "trash")
-CONTENTS = Table("trash-contents", Contents)
 
 # Queries
 

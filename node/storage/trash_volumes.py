@@ -9,9 +9,10 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError, error_message
 from lxdnode.node.local_state import StateKind
 from lxdnode.node.projects import trash
-from lxdnode.node.projects.trash import TRASH, Entry, volumes_of
+from lxdnode.node.projects.trash import volumes_of
 from lxdnode.node.records.projects import PROJECTS
 from lxdnode.node.records.storage import POOLS
+from lxdnode.node.records.trash import TRASH, Entry
 from lxdnode.node.state import Node
 from lxdnode.node.storage.pools import Pools, recover_volume_rename
 from lxdnode.node.storage.volume_snapshots import SHIFTS, ShiftIntent

@@ -36,6 +36,7 @@ from lxdnode.node.records.storage import (
     volume_backup_path,
     volume_prefix,
 )
+from lxdnode.node.records.trash import Entry
 from lxdnode.node.state import Node
 from lxdnode.node.storage import disks, name_reservations, volumes_db
 from lxdnode.node.storage.pools import Pools, apply_size, recover_volume_rename
@@ -358,7 +359,7 @@ class Volumes:
             await self._pools.driver(pool).delete_volume(to_driver_volume(volume))
         await self._delete_snapshots_and_record(pool_id, id, requestor)
 
-    def reserve_from_trash(self, tx: Tx, project: str, id: str, name: str) -> tuple[trash.Entry, Volume]:
+    def reserve_from_trash(self, tx: Tx, project: str, id: str, name: str) -> tuple[Entry, Volume]:
         """Write the pending record of a volume that is restored from the trash, under its old name if `name` is ""."""
         entry, contents = trash.begin_restore(tx, project, id, self._node.member)
         assert contents.volume is not None, "the entry is that of a volume"

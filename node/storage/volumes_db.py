@@ -41,6 +41,7 @@ from lxdnode.node.records.storage import (
     to_driver_snapshot,
     to_driver_volume,
 )
+from lxdnode.node.records.trash import Contents
 from lxdnode.node.storage import name_reservations
 from lxdnode.node.store.tables import Tx, View
 
@@ -445,7 +446,7 @@ def delete_records(tx: Tx, pool_id: str, id: str) -> None:
         name_reservations.release(tx, pool_id, id)
         tx.release_name(name_index(pool_id, volume), volume.name, volume.project)
         tx.delete(VOLUMES, id, pool_id)
-        if not trash.settle(tx, id, lambda: trash.Contents(volume=volume)):
+        if not trash.settle(tx, id, lambda: Contents(volume=volume)):
             for snapshot, _ in list(tx.all(VOLUME_SNAPSHOTS, id)):
                 tx.delete(VOLUME_SNAPSHOTS, snapshot, id)
         for key, backup in list(tx.all(VOLUME_BACKUPS, id)):

@@ -52,7 +52,6 @@ from lxdnode.node.members.db import check_not_evacuated
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.operations.turns import waiting_for_guest
-from lxdnode.node.projects.trash import TRASH
 from lxdnode.node.records.instance_keys import START_PROTECTION
 from lxdnode.node.records.instances import (
     FROZEN,
@@ -66,6 +65,7 @@ from lxdnode.node.records.instances import (
     expand,
 )
 from lxdnode.node.records.projects import qualify
+from lxdnode.node.records.trash import TRASH
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx

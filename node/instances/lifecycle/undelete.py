@@ -20,6 +20,7 @@ from lxdnode.node.projects import restrictions, trash
 from lxdnode.node.records.instances import KIND, READY_KEY, SNAPSHOTS, STATUS, Devices, Status, apply_profiles, expand
 from lxdnode.node.records.profiles import PROFILES
 from lxdnode.node.records.projects import PROFILES_FEATURE, VOLUMES_FEATURE, effective_project
+from lxdnode.node.records.trash import Contents, Entry
 from lxdnode.node.state import Node
 from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.manager import Storage
@@ -115,7 +116,7 @@ class Undelete:
             ) from error
         return result
 
-    def _plan_volumes(self, tx: Tx, request: Request, contents: trash.Contents, result: Result) -> None:
+    def _plan_volumes(self, tx: Tx, request: Request, contents: Contents, result: Result) -> None:
         """Reserve the volumes that were deleted after an instance, if the client may and their names are still free."""
         project = effective_project(tx, request.project, VOLUMES_FEATURE)
         for device, id in contents.volumes.items():
@@ -133,7 +134,7 @@ class Undelete:
                 self._storage.volumes.reserve_from_trash(tx, project, id, "")
                 result.volumes[id] = entry.name
 
-    def _reserve(self, tx: Tx, request: Request, operation: str) -> trash.Entry:
+    def _reserve(self, tx: Tx, request: Request, operation: str) -> Entry:
         """Write the pending record of an instance, with all the checks of a new one."""
         project, id = request.project, request.id
         entry, contents = trash.begin_restore(tx, project, id, self._node.member)
@@ -221,13 +222,13 @@ class Undelete:
         await node.watermark.advance()
 
 
-def _without_their_volumes(tx: Tx, id: str, contents: trash.Contents) -> list[disks.Disk]:
+def _without_their_volumes(tx: Tx, id: str, contents: Contents) -> list[disks.Disk]:
     """Return the disks of a pending instance that attach another volume than when it was deleted, or none."""
     attached = disks.of_instance(tx.peek, expand(tx, id))
     return [disk for disk in attached if contents.volumes.get(disk.device, disk.volume) != disk.volume]
 
 
-def _volume_warnings(tx: Tx, request: Request, contents: trash.Contents, result: Result) -> Iterator[str]:
+def _volume_warnings(tx: Tx, request: Request, contents: Contents, result: Result) -> Iterator[str]:
     """Describe each volume that a pending instance does not get back. Only a profile can attach another instead."""
     project = effective_project(tx, request.project, VOLUMES_FEATURE)
     for disk in _without_their_volumes(tx, request.id, contents):
@@ -285,7 +286,7 @@ def _volume_name(view: View, id: str, project: str) -> str:
     return volume.name if volume.project == project and volume.phase != "deleting" else ""
 
 
-def _with_current_volumes(view: View, project: str, devices: Devices, contents: trash.Contents) -> Devices:
+def _with_current_volumes(view: View, project: str, devices: Devices, contents: Contents) -> Devices:
     """Return an instance's devices with the current names of their volumes, which may have been renamed."""
     owner = effective_project(view, project, VOLUMES_FEATURE)
     names = {device: _volume_name(view, id, owner) for device, id in contents.volumes.items() if device in devices}

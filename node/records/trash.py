@@ -1,0 +1,59 @@
+"""Database records of the trash, which keeps deleted instances and custom volumes. See node/projects/trash.py."""
+
+from typing import Literal
+
+from lxdnode.node.records.instances import Instance, Status
+from lxdnode.node.records.storage import Volume
+from lxdnode.node.store.tables import Record, Table
+
+EntryType = Literal["instance", "volume"]
+
+
+class Entry(Record, frozen=True):
+    """Database record of a deleted instance or custom volume, keyed by its ID. Times are Unix timestamps.
+
+    Attributes:
+        project: ID of the project, whose name may be changed or reused.
+        pool: ID of the pool.
+        member: ID of the member that has the data, or that deletes it from a shared pool.
+        stored_as: Name of the volume on the host. `lxd-node adopt` accepts it, should the record be lost.
+        size: Bytes that the object allocated from `limits.disk`, or 0 if it had no size.
+        record_size: Bytes that its records count towards `limits.database`.
+        in_transit: The object has a record too, because it is being deleted or restored.
+        is_discarded: The data is to be deleted. This is final.
+    """
+
+    type: EntryType
+    name: str
+    project: str
+    pool: str
+    member: int
+    stored_as: str
+    deleted_at: float
+    deleted_by: str
+    expires_at: float
+    size: int = 0
+    record_size: int = 0
+    in_transit: bool = True
+    is_discarded: bool = False
+
+
+class Contents(Record, frozen=True):
+    """The last records of a deleted object, keyed like its `Entry`. They can be large, and are written only once.
+
+    Attributes:
+        profiles: The names of the instance's profiles, in the order of their IDs in its record.
+        volumes: The IDs of the instance's attached custom volumes, by device.
+        overlay_addresses: The IP addresses of the instance's NICs on overlays, by device.
+    """
+
+    instance: Instance | None = None
+    status: Status | None = None
+    profiles: list[str] = []
+    volumes: dict[str, str] = {}
+    overlay_addresses: dict[str, list[str]] = {}
+    volume: Volume | None = None
+
+
+TRASH = Table("trash", Entry, "trash")
+CONTENTS = Table("trash-contents", Contents)
