@@ -25,8 +25,8 @@ from lxdnode.api.routes.monitoring import METRICS_ADDRESS_PATHS, PROBE_PATHS
 from lxdnode.api.server.adapter import HTTPConnection, MatchOnlyRule, WebsocketConnection
 from lxdnode.api.server.websockets import Socket
 from lxdnode.drivers import cpu_work
-from lxdnode.node import budgets
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, Unavailable, error_message, first_exception
+from lxdnode.node.machinery import budgets
 from lxdnode.node.records.schema_version import unreleased_peer_message
 from lxdnode.node.services import Services
 from lxdnode.node.settings.settings import Settings

@@ -10,8 +10,8 @@ import structlog
 import trio
 
 from lxdnode.api.request import ApiRequest
-from lxdnode.node import budgets
 from lxdnode.node.errors import Invalid
+from lxdnode.node.machinery import budgets
 from lxdnode.node.records.certificates import CERTIFICATES
 from lxdnode.node.records.lifecycle_events import person_of
 

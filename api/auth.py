@@ -15,11 +15,11 @@ from weakref import WeakValueDictionary
 import msgspec
 import trio
 
-from lxdnode.node import budgets
 from lxdnode.node.auth.identity import Caller, Identity, Peer
 from lxdnode.node.auth.logins import is_local
 from lxdnode.node.auth.trust import Authenticator
 from lxdnode.node.errors import Forbidden
+from lxdnode.node.machinery import budgets
 
 REQUESTOR_HEADER = "x-lxd-node-author"
 """Header with the original requestor of a forwarded request. Accepted only from cluster members."""

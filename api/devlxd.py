@@ -31,6 +31,7 @@ from lxdnode.node.images.images import Images
 from lxdnode.node.instances.config import cloud_init
 from lxdnode.node.instances.driver.handle import DEVLXD_EVENT_TYPES, InstanceHandle
 from lxdnode.node.instances.running.status_writer import StatusWriter
+from lxdnode.node.machinery.trio_util import unwrap_exception_groups
 from lxdnode.node.members.db import is_clustered, name_of
 from lxdnode.node.records import ssh_keys
 from lxdnode.node.records.images import IMAGES, image_group
@@ -39,7 +40,6 @@ from lxdnode.node.records.instances import READY, Devices, Expanded, expand
 from lxdnode.node.records.members import STANDALONE
 from lxdnode.node.records.projects import IMAGES_FEATURE, effective_project
 from lxdnode.node.state import Node
-from lxdnode.node.trio_util import unwrap_exception_groups
 
 logger = structlog.get_logger(__name__)
 MAX_CONNECTIONS = 32

@@ -14,7 +14,7 @@ import msgspec
 import re2
 
 from lxdnode.node.errors import Invalid
-from lxdnode.node.trio_util import take_turn
+from lxdnode.node.machinery.trio_util import take_turn
 
 MAX_CHARACTERS, MAX_CLAUSES = 4096, 32
 """Limits on the size of a filter. They keep filters cheap, since untrusted clients can filter public images."""

@@ -16,9 +16,9 @@ from lxdnode.api.request import ApiRequest, Body
 from lxdnode.node.auth.identity import Caller
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.http.connection import ConnectionBroken
+from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.records.members import is_witness
 from lxdnode.node.state import Node
-from lxdnode.node.trio_util import run_until
 
 _MISDIRECTED = 421
 _DROPPED_REQUEST_HEADERS = IDENTITY_HEADERS | {

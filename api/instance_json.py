@@ -12,6 +12,7 @@ from lxdnode.api.types.instances import Instance, Snapshot
 from lxdnode.node.auth.grants import Grants
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.failures import failure_of
+from lxdnode.node.machinery.timeutil import ZERO_TIME, to_datetime
 from lxdnode.node.members.db import name_of
 from lxdnode.node.records.instances import (
     ERROR,
@@ -30,7 +31,6 @@ from lxdnode.node.records.instances import Snapshot as SnapshotRecord
 from lxdnode.node.records.members import MEMBERS
 from lxdnode.node.records.profiles import PROFILES
 from lxdnode.node.store.tables import View
-from lxdnode.node.timeutil import ZERO_TIME, to_datetime
 
 _encoder = msgspec.json.Encoder()
 _Key = tuple[object, ...]

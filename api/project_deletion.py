@@ -21,18 +21,18 @@ from lxdnode.drivers.errors import with_remedy
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, Unavailable, error_context
 from lxdnode.node.http import connection
-from lxdnode.node.local_state import StateKind
+from lxdnode.node.machinery.local_state import StateKind
+from lxdnode.node.machinery.sagas import Abandoned, Progress, Saga
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.projects import db as project_db
 from lxdnode.node.projects import trash
 from lxdnode.node.records.instances import INSTANCES, expand
 from lxdnode.node.records.profiles import DEFAULT as DEFAULT_PROFILE
 from lxdnode.node.records.projects import profile_url, project_id, with_project
 from lxdnode.node.records.storage import POOLS, custom_volume_ids, custom_volumes
-from lxdnode.node.sagas import Abandoned, Progress, Saga
 from lxdnode.node.settings.keys import TRASH_RETENTION
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
-from lxdnode.node.trio_util import Sliced
 
 _COLLECTIONS = {
     "instances": Entitlement.DELETE,

@@ -19,20 +19,20 @@ from lxdnode.api.auth import RequestLimiter, Slot, identify, needs_history_budge
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.cpu_work import compute, origin
 from lxdnode.drivers.instance_type import CONTAINER, VIRTUAL_MACHINE
-from lxdnode.node import budgets
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.auth.identity import Caller
 from lxdnode.node.auth.trust import check_still_trusted
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, PreconditionFailed, TooLarge
 from lxdnode.node.history.queries import ENTRY_ID
 from lxdnode.node.http.destinations import DestinationFilter
+from lxdnode.node.machinery import budgets
+from lxdnode.node.machinery.trio_util import run_until, take_turn
 from lxdnode.node.members.db import resolve_target
 from lxdnode.node.projects.addresses import destination_filter
 from lxdnode.node.records.instances import KIND as INSTANCE_KIND
 from lxdnode.node.records.projects import effective_project, get_project, with_project
 from lxdnode.node.services import Services
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
-from lxdnode.node.trio_util import run_until, take_turn
 
 JSON_LIMIT = 4 * 2**20
 """Maximum size in bytes of a JSON body. Transactions are limited to 512 KiB, so more would be useless."""

@@ -15,7 +15,7 @@ from quart_trio.wrappers import TrioResponse
 from lxdnode.drivers.errors import InvalidSetting
 from lxdnode.node import errors
 from lxdnode.node.images.http_bodies import blocks
-from lxdnode.node.trio_util import next_slice, take_turn
+from lxdnode.node.machinery.trio_util import next_slice, take_turn
 
 logger = structlog.get_logger(__name__)
 

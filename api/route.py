@@ -11,10 +11,10 @@ from quart.wrappers import Response
 from lxdnode.api import audit, request_events, responses
 from lxdnode.api.permissions import Permission, is_list_hidden
 from lxdnode.api.request import CONTAINERS_URL, INSTANCES_URL, VIRTUAL_MACHINES_URL, ApiRequest, current_request
+from lxdnode.node.machinery.trio_util import unwrap_exception_groups
 from lxdnode.node.records.lifecycle_events import attribute_to
 from lxdnode.node.store import follow_ups
 from lxdnode.node.store.store import reverting
-from lxdnode.node.trio_util import unwrap_exception_groups
 
 METHODS = ("GET", "PUT", "POST", "DELETE", "PATCH")
 ANY = "ANY"

@@ -1,4 +1,4 @@
-"""The table of the daemon's background tasks. `node/tasks.py` runs them."""
+"""The table of the daemon's background tasks. `node/machinery/tasks.py` runs them."""
 
 from functools import partial
 
@@ -11,6 +11,7 @@ from lxdnode.node.instances import logs
 from lxdnode.node.instances.addresses import ports
 from lxdnode.node.instances.placement import vm_features
 from lxdnode.node.instances.volumes.quota_repair import repair_quotas
+from lxdnode.node.machinery.tasks import Task
 from lxdnode.node.metrics.usage_history import UsageRecorder
 from lxdnode.node.networks.external import holder as address_holder
 from lxdnode.node.reconcile.loop import run_reconcilers
@@ -20,7 +21,6 @@ from lxdnode.node.records.networks import PORT_BACKLOG
 from lxdnode.node.records.storage import VOLUME_BACKUPS
 from lxdnode.node.services import Services
 from lxdnode.node.storage import trash_volumes
-from lxdnode.node.tasks import Task
 from lxdnode.raft.node import RaftNode
 
 _MINUTE = 60.0

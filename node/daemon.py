@@ -27,7 +27,6 @@ from lxdnode.drivers import cpu_work
 from lxdnode.drivers.command import kill_orphans
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.instance_type import CONTAINER, VIRTUAL_MACHINE
-from lxdnode.node import garbage_collector, logging, systemd
 from lxdnode.node.acme.renewal import Acme
 from lxdnode.node.auth import attachments
 from lxdnode.node.auth.groups import drop_orphaned_permissions
@@ -57,7 +56,11 @@ from lxdnode.node.instances.driver.interface import Drivers
 from lxdnode.node.instances.lxc.driver import LxcDriver
 from lxdnode.node.instances.placement import placement_groups
 from lxdnode.node.instances.qemu.driver import QemuDriver
-from lxdnode.node.local_state import LocalState
+from lxdnode.node.machinery import garbage_collector, logging, systemd
+from lxdnode.node.machinery.local_state import LocalState
+from lxdnode.node.machinery.tasks import Task
+from lxdnode.node.machinery.trio_util import run_until
+from lxdnode.node.machinery.watchdog import watch_event_loop
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.peers import Peers
 from lxdnode.node.metrics.collector import Metrics
@@ -81,12 +84,9 @@ from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.applied_index import read_watermark
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
-from lxdnode.node.tasks import Task
 from lxdnode.node.tls import keypair
 from lxdnode.node.tls.keypair import KeyPair
-from lxdnode.node.trio_util import run_until
 from lxdnode.node.version import VERSION
-from lxdnode.node.watchdog import watch_event_loop
 from lxdnode.raft.node import RaftNode
 from lxdnode.raft.storage.framing import CorruptionError, NewerFormat
 

@@ -40,8 +40,8 @@ from lxdnode.node.instances.lifecycle.undelete import Undelete
 from lxdnode.node.instances.placement.placement import Launches
 from lxdnode.node.instances.running.runner import NewDrivers, Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
-from lxdnode.node.local_state import log_recovery_errors
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.local_state import log_recovery_errors
+from lxdnode.node.machinery.locks import Action
 from lxdnode.node.moves.combined import CombinedMoves
 from lxdnode.node.moves.source import MoveSource
 from lxdnode.node.moves.target import MoveTarget

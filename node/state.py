@@ -11,22 +11,22 @@ import trio
 
 from lxdnode.node.auth.trust import Authenticator, CandidLogins
 from lxdnode.node.errors import NodeError
-from lxdnode.node.local_state import LocalState
-from lxdnode.node.locks import Locks
+from lxdnode.node.machinery.local_state import LocalState
+from lxdnode.node.machinery.locks import Locks
+from lxdnode.node.machinery.sagas import Sagas
+from lxdnode.node.machinery.tasks import TaskRunner, Wakeup
+from lxdnode.node.machinery.work_queue import WorkQueue
 from lxdnode.node.members.db import find_member
 from lxdnode.node.members.members import Members
 from lxdnode.node.members.peers import Peers
 from lxdnode.node.operations.operations import Operations
-from lxdnode.node.sagas import Sagas
 from lxdnode.node.settings.settings import Settings
 from lxdnode.node.store.applied_index import WatermarkWriter
 from lxdnode.node.store.deletion_retries import DeletionRetries
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
-from lxdnode.node.tasks import TaskRunner, Wakeup
 from lxdnode.node.tls.crl import read_revoked_serials
 from lxdnode.node.tls.keypair import KeyPair
-from lxdnode.node.work_queue import WorkQueue
 from lxdnode.raft.node import RaftNode
 
 

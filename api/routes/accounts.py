@@ -17,10 +17,10 @@ from lxdnode.node.auth import accounts, common_roles, directory, password_logins
 from lxdnode.node.auth.password_logins import Attempt, SecondFactorNeeded
 from lxdnode.node.certificates import tokens
 from lxdnode.node.errors import Forbidden, Invalid, Unavailable
+from lxdnode.node.machinery.timeutil import to_datetime
 from lxdnode.node.records.auth import PASSWORD
 from lxdnode.node.records.lifecycle_events import url
 from lxdnode.node.store.tables import Tx
-from lxdnode.node.timeutil import to_datetime
 
 blueprint = ApiBlueprint("accounts", __name__, needs_project=False)
 _INVITATIONS = "/1.0/auth/invitations"

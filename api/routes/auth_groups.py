@@ -15,11 +15,11 @@ from lxdnode.drivers.cpu_work import compute
 from lxdnode.node.auth import directory, entities, groups
 from lxdnode.node.auth.entitlements import ENTITLEMENTS
 from lxdnode.node.auth.grants import Entitlement, Grants
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.records.auth import GROUPS, PROVIDER_GROUPS, Group, GroupPermission, ProviderGroup
 from lxdnode.node.records.lifecycle_events import url
 from lxdnode.node.records.projects import get_project
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
-from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("auth_groups", __name__, needs_project=False)
 

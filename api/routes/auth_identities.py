@@ -24,6 +24,7 @@ from lxdnode.node.auth.identity import Caller
 from lxdnode.node.certificates import db as certificate_db
 from lxdnode.node.certificates import tokens
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
+from lxdnode.node.machinery.timeutil import ZERO_TIME, to_datetime
 from lxdnode.node.operations.operations import ownerless_id
 from lxdnode.node.records.auth import CREDENTIALS, IDENTITIES, OIDC, PASSWORD, TLS
 from lxdnode.node.records.lifecycle_events import url
@@ -31,7 +32,6 @@ from lxdnode.node.records.projects import project_names
 from lxdnode.node.settings.keys import TRUST_CA
 from lxdnode.node.settings.settings import value_of
 from lxdnode.node.store.tables import Tx, View
-from lxdnode.node.timeutil import ZERO_TIME, to_datetime
 from lxdnode.node.tls.fingerprint import fingerprint_of
 
 blueprint = ApiBlueprint("auth_identities", __name__, needs_project=False)

@@ -20,10 +20,10 @@ from lxdnode.node.failover.copies import DataCopy
 from lxdnode.node.failover.replication import ReplicaRequest
 from lxdnode.node.failover.status import FailoverStatus
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.records.failover import Handover, VolumeRef
 from lxdnode.node.records.projects import VOLUMES_FEATURE
 from lxdnode.node.store.tables import Tx
-from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("failover", __name__)
 _DIVERGED = "/1.0/diverged-data"

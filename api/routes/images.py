@@ -21,7 +21,6 @@ from lxdnode.api.types.images import Source as Asked
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import host_architectures, number
 from lxdnode.drivers.instance_type import CONTAINER, INSTANCE_TYPES, VIRTUAL_MACHINE
-from lxdnode.node import budgets
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, TooLarge
 from lxdnode.node.images import db as image_db
@@ -35,6 +34,8 @@ from lxdnode.node.images.remotes.offered import is_fingerprint
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.volumes.publish import PublishSource, publish
+from lxdnode.node.machinery import budgets
+from lxdnode.node.machinery.timeutil import ZERO_TIME, expiry_seconds, to_datetime
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.records.images import USES, ImageUse, Remote, image_group, secret_of
@@ -42,7 +43,6 @@ from lxdnode.node.records.images import Image as Record
 from lxdnode.node.records.profiles import DEFAULT as DEFAULT_PROFILE
 from lxdnode.node.records.projects import IMAGES_FEATURE, with_project
 from lxdnode.node.store.tables import Tx, View
-from lxdnode.node.timeutil import ZERO_TIME, expiry_seconds, to_datetime
 from lxdnode.node.version import VERSION
 
 blueprint = ApiBlueprint("images", __name__)

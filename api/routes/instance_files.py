@@ -41,9 +41,9 @@ from lxdnode.node.instances.sessions.files import (
     write_to_memory,
 )
 from lxdnode.node.instances.sessions.guest_files import GuestFile
+from lxdnode.node.machinery.timeutil import to_datetime
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.records.instances import Expanded
-from lxdnode.node.timeutil import to_datetime
-from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("instance_files", __name__)
 

@@ -22,13 +22,13 @@ from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
+from lxdnode.node.machinery.timeutil import expiry_seconds
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.records.instances import Snapshot as Record
 from lxdnode.node.records.instances import expand
 from lxdnode.node.records.projects import with_project
 from lxdnode.node.storage.snapshots_db import check_name
 from lxdnode.node.store.tables import Tx, View
-from lxdnode.node.timeutil import expiry_seconds
 
 blueprint = ApiBlueprint("instance_snapshots", __name__)
 

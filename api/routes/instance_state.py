@@ -23,6 +23,7 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import failover_policy, states
 from lxdnode.node.instances.failures import failure_of
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
+from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.records import lifecycle_events
@@ -39,7 +40,6 @@ from lxdnode.node.records.instances import (
 )
 from lxdnode.node.records.projects import with_project
 from lxdnode.node.store.tables import View
-from lxdnode.node.trio_util import run_until
 
 blueprint = ApiBlueprint("instance_state", __name__)
 

@@ -47,6 +47,7 @@ from lxdnode.node.instances.lifecycle import creation
 from lxdnode.node.instances.lifecycle.overrides import MoveOverrides
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.volumes import source
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members.db import name_of
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.moves import volumes as move_volumes
@@ -63,7 +64,6 @@ from lxdnode.node.records.projects import IMAGES_FEATURE, get_project, qualify, 
 from lxdnode.node.records.storage import POOLS
 from lxdnode.node.storage import backup_db, disks
 from lxdnode.node.store.tables import Tx, View
-from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("instances", __name__)
 

@@ -14,9 +14,9 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.auth import identity, logins
 from lxdnode.node.auth.trust import grants
 from lxdnode.node.errors import Forbidden, Unavailable
+from lxdnode.node.machinery.timeutil import to_datetime
 from lxdnode.node.records.auth import Login
 from lxdnode.node.settings.keys import LOGIN_EXPIRY
-from lxdnode.node.timeutil import to_datetime
 
 blueprint = ApiBlueprint("logins", __name__, needs_project=False)
 

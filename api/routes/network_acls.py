@@ -11,11 +11,11 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.networks import NetworkAcl, NetworkAclPut, NetworkAclsPost, NetworkPost
 from lxdnode.drivers.network import acl
 from lxdnode.node.auth.grants import Entitlement
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.networks import acls, used_by
 from lxdnode.node.records.networks import ACLS, Acl
 from lxdnode.node.records.projects import NETWORKS_FEATURE, with_project
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
-from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("network_acls", __name__)
 

@@ -28,6 +28,7 @@ from lxdnode.drivers.network import interfaces
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import Invalid, NotFound, not_found
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.networks import allocations, used_by
 from lxdnode.node.networks import db as network_db
 from lxdnode.node.projects import restrictions
@@ -43,7 +44,6 @@ from lxdnode.node.records.projects import (
     with_project,
 )
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
-from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("networks", __name__)
 

@@ -16,12 +16,12 @@ from lxdnode.api.types.notifications import (
     NotificationTest,
 )
 from lxdnode.node.errors import Forbidden
+from lxdnode.node.machinery.timeutil import to_datetime
 from lxdnode.node.members.db import name_of
 from lxdnode.node.notifications import channels, quorum
 from lxdnode.node.notifications.notifier import REPORT_PATH, Observation
 from lxdnode.node.records.notifications import CHANNELS, Channel
 from lxdnode.node.store.tables import Tx
-from lxdnode.node.timeutil import to_datetime
 
 blueprint = ApiBlueprint("notifications", __name__, needs_project=False)
 

@@ -30,6 +30,8 @@ from lxdnode.node.errors import Invalid, NotFound, not_found
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.placement import placement
+from lxdnode.node.machinery.timeutil import optional_datetime, to_datetime
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.offsite_backups import browse, catalog, coverage, restore_test
 from lxdnode.node.offsite_backups.catalog import Found
@@ -47,8 +49,6 @@ from lxdnode.node.records.projects import IMAGES_FEATURE, VOLUMES_FEATURE, get_p
 from lxdnode.node.records.storage import POOLS
 from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
-from lxdnode.node.timeutil import optional_datetime, to_datetime
-from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("offsite_backups", __name__)
 

@@ -18,12 +18,12 @@ from lxdnode.api.types.offsite import (
 )
 from lxdnode.drivers.config import without_empty
 from lxdnode.node.errors import Forbidden
+from lxdnode.node.machinery.timeutil import optional_datetime
 from lxdnode.node.offsite_backups import disaster, targets
 from lxdnode.node.offsite_backups.maintenance import PROBE_URL
 from lxdnode.node.operations.operations import Run
 from lxdnode.node.records.offsite_backups import TARGETS, Secret, Target
 from lxdnode.node.store.tables import View
-from lxdnode.node.timeutil import optional_datetime
 
 blueprint = ApiBlueprint("offsite_targets", __name__)
 

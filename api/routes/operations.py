@@ -18,11 +18,12 @@ from lxdnode.api.responses import empty, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.errors import with_remedy
-from lxdnode.node import budgets
 from lxdnode.node.certificates import tokens
 from lxdnode.node.certificates.tokens import TokenOperation
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, not_found
 from lxdnode.node.http.operation_websockets import CONTROL, NO_SECRET
+from lxdnode.node.machinery import budgets
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members.db import find_member
 from lxdnode.node.operations.operations import (
     CANCELLED,
@@ -35,7 +36,6 @@ from lxdnode.node.operations.operations import (
 )
 from lxdnode.node.operations.visibility import redact_operation, shows_operation, shows_past_operation
 from lxdnode.node.store.tables import DEFAULT_PROJECT
-from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("operations", __name__)
 

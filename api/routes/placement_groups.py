@@ -15,11 +15,11 @@ from lxdnode.api.types.placement_groups import (
 )
 from lxdnode.node.instances.placement import placement_groups
 from lxdnode.node.instances.placement.placement_groups import EXTENSION
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.records import instances as records
 from lxdnode.node.records.instances import PLACEMENT_GROUPS
 from lxdnode.node.records.lifecycle_events import url
 from lxdnode.node.store.tables import Tx, View
-from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("placement_groups", __name__)
 

@@ -16,9 +16,9 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.projects import Project, ProjectPost, ProjectPut, ProjectResource, ProjectsPost, ProjectState
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.cpu_work import compute
-from lxdnode.node import budgets
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import logs
+from lxdnode.node.machinery import budgets
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.projects import db as project_db

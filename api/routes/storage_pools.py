@@ -14,13 +14,13 @@ from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import NotFound
 from lxdnode.node.failover import copies
+from lxdnode.node.machinery.trio_util import take_turn
 from lxdnode.node.projects import limits, restrictions, trash
 from lxdnode.node.records.projects import find_project, profile_url
 from lxdnode.node.records.storage import POOLS, custom_volume_url
 from lxdnode.node.records.storage import Pool as Record
 from lxdnode.node.storage import pools_db, volumes_db
 from lxdnode.node.store.tables import Tx, View
-from lxdnode.node.trio_util import take_turn
 
 blueprint = ApiBlueprint("storage_pools", __name__)
 

@@ -20,12 +20,12 @@ from lxdnode.api.types.storage import VolumeBackup, VolumeBackupsPost
 from lxdnode.node.errors import Invalid
 from lxdnode.node.exports import signing
 from lxdnode.node.images.db import check_compressor
+from lxdnode.node.machinery.timeutil import ZERO_TIME, expiry_seconds, to_datetime
 from lxdnode.node.projects import restrictions
 from lxdnode.node.records.projects import VOLUMES_FEATURE, with_project
 from lxdnode.node.records.storage import VolumeBackup as Record
 from lxdnode.node.storage import backup_db, volumes_db
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
-from lxdnode.node.timeutil import ZERO_TIME, expiry_seconds, to_datetime
 
 blueprint = ApiBlueprint("storage_volume_backups", __name__)
 

@@ -17,13 +17,13 @@ from lxdnode.api.types.storage import VolumeSnapshot, VolumeSnapshotPost, Volume
 from lxdnode.drivers.instance_type import INSTANCE_TYPES
 from lxdnode.node.errors import Invalid, not_found
 from lxdnode.node.instances import snapshot_db as instance_db
+from lxdnode.node.machinery.timeutil import ZERO_TIME, expiry_seconds, to_datetime
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS
 from lxdnode.node.records.projects import VOLUMES_FEATURE
 from lxdnode.node.records.storage import VolumeSnapshot as Record
 from lxdnode.node.storage import snapshots_db, volumes_db
 from lxdnode.node.store.tables import Tx, View
-from lxdnode.node.timeutil import ZERO_TIME, expiry_seconds, to_datetime
 
 blueprint = ApiBlueprint("storage_volume_snapshots", __name__)
 

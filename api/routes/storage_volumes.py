@@ -36,6 +36,8 @@ from lxdnode.node.images import db as image_db
 from lxdnode.node.instances.config import vm_disks
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.volumes.volume_layout import root_size
+from lxdnode.node.machinery.timeutil import ZERO_TIME, to_datetime
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members.db import is_clustered, name_of
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects import restrictions
@@ -47,8 +49,6 @@ from lxdnode.node.records.storage import Volume as Record
 from lxdnode.node.storage import backup_db, snapshots_db, volumes_db
 from lxdnode.node.storage.volume_copies import CopySource, CopyTarget
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
-from lxdnode.node.timeutil import ZERO_TIME, to_datetime
-from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("storage_volumes", __name__)
 

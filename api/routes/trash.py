@@ -14,6 +14,8 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.trash import TrashEntry, TrashEntryFull, TrashEntryPost
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.instances.lifecycle import undelete
+from lxdnode.node.machinery.timeutil import to_datetime
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects import trash
@@ -22,8 +24,6 @@ from lxdnode.node.records.members import settings_of
 from lxdnode.node.records.projects import project_names
 from lxdnode.node.records.trash import TRASH, Entry
 from lxdnode.node.store.tables import Tx, View, in_batches
-from lxdnode.node.timeutil import to_datetime
-from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("trash", __name__)
 

@@ -14,11 +14,11 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import states
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members import db as member_db
 from lxdnode.node.metrics import usage_history
 from lxdnode.node.metrics.usage_history import UsageHistory
 from lxdnode.node.records.instances import INSTANCES
-from lxdnode.node.trio_util import Sliced
 
 blueprint = ApiBlueprint("usage", __name__)
 

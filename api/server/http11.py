@@ -28,11 +28,11 @@ from lxdnode.api.server import downloads
 from lxdnode.api.server.adapter import is_handshake, serve_websocket
 from lxdnode.api.server.listener import DRAIN_SECONDS, Connection
 from lxdnode.api.server.sendfile import sendfile
-from lxdnode.node import budgets
 from lxdnode.node.auth.downloads import Download
 from lxdnode.node.auth.identity import Caller
 from lxdnode.node.errors import Invalid, OverBudget, error_message, first_exception, is_internal_error
 from lxdnode.node.http import h11_limits
+from lxdnode.node.machinery import budgets
 
 logger = structlog.get_logger(__name__)
 

@@ -15,13 +15,13 @@ import trio
 from lxdnode.api.app import App
 from lxdnode.node.auth.identity import Caller, Peer
 from lxdnode.node.errors import NodeError
+from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.records.auth import GROUPS, IDENTITIES, LOGINS, PROVIDER_GROUPS
 from lxdnode.node.records.certificates import CERTIFICATES, METRICS_CERTIFICATES
 from lxdnode.node.records.members import MEMBERS
 from lxdnode.node.records.projects import PROJECTS
 from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.settings.keys import TRUSTED_PROXY, plain_address, trusted_proxies
-from lxdnode.node.trio_util import run_until
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)

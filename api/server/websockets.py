@@ -10,9 +10,9 @@ from wsproto.connection import Connection, ConnectionState
 from wsproto.events import BytesMessage, Event, Message
 
 from lxdnode.node.auth.identity import Caller
-from lxdnode.node.budgets import Charge
 from lxdnode.node.errors import OverBudget
 from lxdnode.node.http import websocket_frames
+from lxdnode.node.machinery.budgets import Charge
 
 ABNORMAL_CLOSURE = 1006
 """Websocket close code for a connection lost without a close frame (RFC 6455, 7.4.1)."""

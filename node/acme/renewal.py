@@ -16,6 +16,8 @@ from lxdnode.node.acme import lego
 from lxdnode.node.acme.responder import Responder
 from lxdnode.node.errors import NodeError, error_message
 from lxdnode.node.http.proxies import Proxies
+from lxdnode.node.machinery.tasks import Task
+from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.members.db import name_of
 from lxdnode.node.records import lifecycle_events
 from lxdnode.node.records.acme import ACME_ACCOUNTS, ACME_CERTIFICATES, CURRENT, Account, DomainCertificate
@@ -24,9 +26,7 @@ from lxdnode.node.settings import acme as acme_settings
 from lxdnode.node.settings.acme import AcmeSettings
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
-from lxdnode.node.tasks import Task
 from lxdnode.node.tls.keypair import KeyPair
-from lxdnode.node.trio_util import run_until
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)

@@ -11,6 +11,7 @@ from lxdnode.drivers.oci.config import is_application
 from lxdnode.drivers.storage import snapshot_keys
 from lxdnode.node.application_updates.updater import UpdateFailed, Updater, UpdateRequest
 from lxdnode.node.errors import NodeError, error_message
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.reconcile.schedules import CLOCK_ERROR, Job, JobScheduler
 from lxdnode.node.records.instances import (
     INSTANCES,
@@ -25,7 +26,6 @@ from lxdnode.node.records.instances import (
 from lxdnode.node.records.profiles import PROFILES
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
-from lxdnode.node.trio_util import Sliced
 
 _KEY = "updates.schedule"
 

@@ -10,7 +10,7 @@ from typing import Literal, assert_never
 import msgspec
 
 from lxdnode.node.auth.grants import NO_ACCESS, Entitlement, Grants
-from lxdnode.node.budgets import Account
+from lxdnode.node.machinery.budgets import Account
 
 current_requestor: ContextVar[str] = ContextVar("asking", default="")
 """Requestor of the operation that the current task works for, or "" for the daemon's own work.

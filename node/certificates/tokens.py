@@ -18,6 +18,7 @@ from lxdnode.node.auth.grants import ADMIN, Entitlement, Grants
 from lxdnode.node.auth.identity import Identity, IdentityKind
 from lxdnode.node.auth.trust import is_revoked
 from lxdnode.node.errors import AlreadyExists, Forbidden, not_found
+from lxdnode.node.machinery.timeutil import to_datetime
 from lxdnode.node.members import db as member_db
 from lxdnode.node.operations.operations import RUNNING, STATUSES
 from lxdnode.node.records import lifecycle_events
@@ -26,7 +27,6 @@ from lxdnode.node.records.certificates import JOIN_TOKENS, TOKEN_TABLES, TOKENS,
 from lxdnode.node.records.members import STANDALONE
 from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.store.tables import Table, Tx, View
-from lxdnode.node.timeutil import to_datetime
 
 
 class _EncodedToken(msgspec.Struct):

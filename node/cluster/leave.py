@@ -15,7 +15,7 @@ from lxdnode.node.cluster.resource_hooks import ResourceManagers
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.failover import db as failover_db
 from lxdnode.node.instances.addresses import ports
-from lxdnode.node.local_state import StateKind
+from lxdnode.node.machinery.local_state import StateKind
 from lxdnode.node.members import db as member_db
 from lxdnode.node.networks import forwards
 from lxdnode.node.projects import trash

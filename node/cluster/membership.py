@@ -24,6 +24,7 @@ from lxdnode.node.cluster.remove_member import MemberRemovals
 from lxdnode.node.cluster.resource_hooks import ResourceManagers
 from lxdnode.node.cluster.resync import ResyncResponse
 from lxdnode.node.errors import Invalid, NodeError, NotFound, Unavailable
+from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.join_request import JoinPayload
 from lxdnode.node.members.peers import RevocableStream
@@ -37,7 +38,6 @@ from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls import keypair
 from lxdnode.node.tls.fingerprint import fingerprint_of
-from lxdnode.node.trio_util import run_until
 from lxdnode.raft.transport import BROKEN
 
 logger = structlog.get_logger(__name__)

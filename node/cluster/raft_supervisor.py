@@ -13,7 +13,7 @@ import trio
 from lxdnode.drivers.linux.fsync import sync_directory
 from lxdnode.node.cluster import health
 from lxdnode.node.cluster.bootstrap import FIRST_MEMBER_ID, first_transaction, new_cluster_id
-from lxdnode.node.local_state import exchange, log_recovery_errors, swap
+from lxdnode.node.machinery.local_state import exchange, log_recovery_errors, swap
 from lxdnode.node.members.members import local_report
 from lxdnode.node.records.schema_version import check_not_too_old
 from lxdnode.node.tls.keypair import KeyPair

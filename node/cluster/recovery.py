@@ -22,8 +22,8 @@ from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, Precond
 from lxdnode.node.exports import signing
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances.addresses import ports
-from lxdnode.node.local_state import log_recovery_errors
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.local_state import log_recovery_errors
+from lxdnode.node.machinery.locks import Action
 from lxdnode.node.members import db as member_db
 from lxdnode.node.projects import trash
 from lxdnode.node.records.instances import INSTANCES

@@ -20,7 +20,7 @@ from lxdnode.node.http.connection import request
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.local_state import StateKind
+from lxdnode.node.machinery.local_state import StateKind
 from lxdnode.node.members import db as member_db
 from lxdnode.node.networks.external import moves as address_moves
 from lxdnode.node.projects import trash

@@ -17,11 +17,11 @@ from lxdnode.node.cluster.accept_join import PeerInfo, peer_infos, resolve_membe
 from lxdnode.node.cluster.raft_supervisor import RaftSession, RaftSupervisor
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http.connection import request
-from lxdnode.node.local_state import LocalState, StateKind
+from lxdnode.node.machinery.local_state import LocalState, StateKind
+from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.members.db import is_clustered, members
 from lxdnode.node.members.peers import dial_member, dial_raft
 from lxdnode.node.store.tables import View
-from lxdnode.node.trio_util import run_until
 from lxdnode.raft.fsm.state import State
 from lxdnode.raft.node import RaftNode
 from lxdnode.raft.storage.log import Identity

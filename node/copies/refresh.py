@@ -35,8 +35,9 @@ from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.volumes.source import CopySource, ImageSource, InstanceSource, SnapshotSource
 from lxdnode.node.instances.volumes.volume_layout import layout_of, root_quota, root_size, root_volume
-from lxdnode.node.local_state import log_recovery_errors
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.local_state import log_recovery_errors
+from lxdnode.node.machinery.locks import Action
+from lxdnode.node.machinery.tasks import Task
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.projects import restrictions
 from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, STATUS, STOPPED, Instance, Snapshot, expand
@@ -52,7 +53,6 @@ from lxdnode.node.storage.transfer import (
     while_frozen,
 )
 from lxdnode.node.store.tables import Tx
-from lxdnode.node.tasks import Task
 
 logger = structlog.get_logger(__name__)
 _DISK_IDMAP = "volatile.last_state.idmap"

@@ -30,7 +30,7 @@ from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.volumes.migration_sink import FINAL, InstanceSink
 from lxdnode.node.instances.volumes.source import MigrationSource
 from lxdnode.node.instances.volumes.volume_layout import layout_of, root_volume
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.locks import Action
 from lxdnode.node.migration_protocol import messages
 from lxdnode.node.migration_protocol.messages import LIVE, STATELESS, Header
 from lxdnode.node.migration_protocol.session import (

@@ -1,6 +1,7 @@
 """Diagnostic checks of the external addresses of overlays."""
 
 from lxdnode.node.diagnostics.findings import Context, Finding, Skip
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.networks import port_addresses
 from lxdnode.node.networks.external import db
 from lxdnode.node.networks.external.status import Candidates, Problem
@@ -8,7 +9,6 @@ from lxdnode.node.records.external_addresses import Service, holding_of, service
 from lxdnode.node.records.notifications import Severity
 from lxdnode.node.records.offsite_backups import is_paused
 from lxdnode.node.store.tables import View
-from lxdnode.node.trio_util import Sliced
 
 _MOVE = 'Fix that cause, or move the address with "lxd-node address move {address}"'
 _FINDINGS: dict[Problem, tuple[str, Severity, str]] = {

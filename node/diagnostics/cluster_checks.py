@@ -6,6 +6,7 @@ from lxdnode.node.cluster.health import skewed_clocks
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.failover import status as failover_status
 from lxdnode.node.instances import failover_policy
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import BLOCKED, OFFLINE, Members, daemon_version, member_status
 from lxdnode.node.records.certificates import TABLES
@@ -16,7 +17,6 @@ from lxdnode.node.records.schema_version import UPGRADE_TOGETHER
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.store.tables import View
 from lxdnode.node.tls import keypair
-from lxdnode.node.trio_util import Sliced
 
 _MEMBERS_URL = "/1.0/cluster/members"
 _MAX_NAMED = 30

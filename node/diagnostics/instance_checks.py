@@ -7,6 +7,8 @@ from datetime import UTC, datetime
 from lxdnode.drivers.instance_exit import OUT_OF_MEMORY
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.instances import failover_policy, failures
+from lxdnode.node.machinery.tasks import Task
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.records.healthcheck_keys import check_of
 from lxdnode.node.records.instances import (
     FAILURES,
@@ -23,8 +25,6 @@ from lxdnode.node.records.notifications import Severity
 from lxdnode.node.records.projects import project_flag
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
-from lxdnode.node.tasks import Task
-from lxdnode.node.trio_util import Sliced
 
 _RESTARTING = "Instance keeps restarting"
 _DOWN = "Instance is down"

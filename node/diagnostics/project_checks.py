@@ -8,10 +8,10 @@ from lxdnode.drivers.config import format_size, parse_size
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.storage.registry import find as find_driver
-from lxdnode.node import budgets
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.instances import logs
 from lxdnode.node.instances.placement import placement_groups
+from lxdnode.node.machinery import budgets
 from lxdnode.node.projects import limits, record_budget
 from lxdnode.node.records.instances import INSTANCES, PLACEMENT_GROUPS, Expanded, expand
 from lxdnode.node.records.lifecycle_events import url

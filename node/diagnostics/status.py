@@ -17,10 +17,10 @@ from lxdnode.node.diagnostics.findings import IMPACTS, Finding, Impact, Report, 
 from lxdnode.node.diagnostics.warnings import Warnings
 from lxdnode.node.errors import NodeError
 from lxdnode.node.failover import status as failover_status
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members import db as member_db
 from lxdnode.node.records.notifications import SEVERITIES
 from lxdnode.node.state import Node
-from lxdnode.node.trio_util import Sliced
 
 REPORT_PATH = "/internal/doctor?quick=true"
 CHECK_PATIENCE = 0.7

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from lxdnode.node.diagnostics.findings import Context, Finding
+from lxdnode.node.machinery.tasks import STEP, Subject
 from lxdnode.node.records.external_addresses import HOLDINGS
 from lxdnode.node.records.images import IMAGES
 from lxdnode.node.records.instances import INSTANCES, STATUS
@@ -13,7 +14,6 @@ from lxdnode.node.records.projects import HELD_ALLOCATIONS, qualify
 from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.records.storage import POOLS, VOLUMES, custom_volume_url
 from lxdnode.node.store.tables import View
-from lxdnode.node.tasks import STEP, Subject
 
 _TYPE = "Background task failed"
 _REMEDY = "Fix the cause; the daemon keeps retrying. Its log is in: journalctl -u lxd-node"

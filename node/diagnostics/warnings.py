@@ -17,10 +17,10 @@ from msgspec.structs import replace
 from lxdnode.node.diagnostics.checks import CHECKS, Outcome, report_of, run_check
 from lxdnode.node.diagnostics.findings import Context, Finding, Report, RunningDaemon
 from lxdnode.node.errors import NotFound
-from lxdnode.node.local_state import LocalState, StateKind
+from lxdnode.node.machinery.local_state import LocalState, StateKind
+from lxdnode.node.machinery.work_queue import JobKind, WorkQueue
 from lxdnode.node.members.db import name_of
 from lxdnode.node.records.notifications import Problem
-from lxdnode.node.work_queue import JobKind, WorkQueue
 
 logger = structlog.get_logger(__name__)
 

@@ -25,6 +25,8 @@ from lxdnode.node.http.connection import ConnectionBroken
 from lxdnode.node.instances import groups
 from lxdnode.node.instances.failover_policy import is_protected
 from lxdnode.node.instances.placement import placement
+from lxdnode.node.machinery.trio_util import run_until
+from lxdnode.node.machinery.work_queue import JobKind
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.members.members import REACHABLE_WITHIN
 from lxdnode.node.moves import volumes
@@ -35,8 +37,6 @@ from lxdnode.node.records.instances import INSTANCES, STATUS, STOPPED, Expanded,
 from lxdnode.node.records.members import settings_of
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
-from lxdnode.node.trio_util import run_until
-from lxdnode.node.work_queue import JobKind
 
 logger = structlog.get_logger(__name__)
 _FINISH_MOVE = JobKind("start the moved", INSTANCES.name)

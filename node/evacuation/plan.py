@@ -10,6 +10,7 @@ from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.node.evacuation import policy
 from lxdnode.node.instances import groups
 from lxdnode.node.instances.placement import placement
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members.db import name_of
 from lxdnode.node.moves import volumes
 from lxdnode.node.records.failover import REPLICAS
@@ -17,7 +18,6 @@ from lxdnode.node.records.instances import INSTANCES, STOPPED, Expanded, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.store.tables import View
-from lxdnode.node.trio_util import Sliced
 
 FAIL = "fail"
 

@@ -15,7 +15,7 @@ from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.lifecycle.autostart import shutdown_timeout
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.running.status_writer import StatusWriter
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.locks import Action
 from lxdnode.node.moves.db import MoveAborted
 from lxdnode.node.moves.source import MoveSource
 from lxdnode.node.operations.cancellation import OperationCancelled

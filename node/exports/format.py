@@ -18,12 +18,12 @@ from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.storage.stream_format import Subvolume
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances import snapshot_db
+from lxdnode.node.machinery.timeutil import ZERO_TIME, to_datetime
 from lxdnode.node.profiles import bounds
 from lxdnode.node.records.instances import Devices, Expanded, Snapshot
 from lxdnode.node.records.networks import ports_of
 from lxdnode.node.records.storage import Pool
 from lxdnode.node.store.tables import View
-from lxdnode.node.timeutil import ZERO_TIME, to_datetime
 
 T = TypeVar("T", bound=msgspec.Struct)
 _MAX_EXPANDED_KEYS = 50_000

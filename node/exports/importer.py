@@ -37,6 +37,7 @@ from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.lifecycle.overrides import with_device_keys
 from lxdnode.node.instances.volumes.source import BackupSource, DiskSource
 from lxdnode.node.instances.volumes.volume_layout import layout_of
+from lxdnode.node.machinery.timeutil import expiry_seconds
 from lxdnode.node.migration_protocol.messages import MAX_SNAPSHOTS
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.projects.uploads import Decompression, Upload
@@ -45,7 +46,6 @@ from lxdnode.node.records.storage import POOLS
 from lxdnode.node.state import Node
 from lxdnode.node.storage.snapshots_db import check_name
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
-from lxdnode.node.timeutil import expiry_seconds
 
 _BLOCK = 1 << 20
 _POWER_KEY = "volatile.last_state.power"

@@ -26,8 +26,8 @@ from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes.backup_paths import backup_path
 from lxdnode.node.instances.volumes.volume_layout import layout_of, root_volume
-from lxdnode.node.local_state import log_recovery_errors
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.local_state import log_recovery_errors
+from lxdnode.node.machinery.locks import Action
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.records.instances import BACKUPS, INSTANCES, Backup, Expanded, Snapshot, expand

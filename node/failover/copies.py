@@ -14,6 +14,7 @@ from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import Invalid, NodeError, NotFound
 from lxdnode.node.failover import db
 from lxdnode.node.instances import failover_policy, groups
+from lxdnode.node.machinery.timeutil import to_datetime
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.members import Members
 from lxdnode.node.records.failover import (
@@ -32,7 +33,6 @@ from lxdnode.node.records.instances import INSTANCES, Expanded
 from lxdnode.node.records.projects import project_flag, project_id, split_qualified
 from lxdnode.node.records.storage import volume_prefix
 from lxdnode.node.store.tables import Table, Tx, View
-from lxdnode.node.timeutil import to_datetime
 
 
 class DataCopy(msgspec.Struct):

@@ -16,10 +16,10 @@ from lxdnode.node.errors import NodeError, Unavailable, error_message
 from lxdnode.node.failover.diverged import IDLE_TIMEOUT
 from lxdnode.node.failover.replication import SENT, Replication, host_volume, replicas_in
 from lxdnode.node.failover.standby import RECEIVED
+from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.records.failover import Divergence, VolumeRef
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.trio_util import run_until
 
 logger = structlog.get_logger(__name__)
 

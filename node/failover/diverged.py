@@ -21,7 +21,8 @@ from lxdnode.node.http.operation_websockets import Socket
 from lxdnode.node.instances import failover_policy, intents, states
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes import backup_paths
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.locks import Action
+from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.migration_protocol.dial import open_member_websocket
 from lxdnode.node.migration_protocol.fs_channel import FilesystemChannel
 from lxdnode.node.moves import live_sync
@@ -41,7 +42,6 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage import volume_snapshots, volumes_db
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx
-from lxdnode.node.trio_util import run_until
 
 logger = structlog.get_logger(__name__)
 IDLE_TIMEOUT = 300.0

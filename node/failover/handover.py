@@ -21,7 +21,9 @@ from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.lifecycle.autostart import shutdown_timeout
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.running.status_writer import StatusWriter
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.locks import Action
+from lxdnode.node.machinery.trio_util import run_until
+from lxdnode.node.machinery.work_queue import JobKind
 from lxdnode.node.members.db import name_of
 from lxdnode.node.moves.combined import has_combined_move
 from lxdnode.node.networks.external.moves import wait_for_members
@@ -29,8 +31,6 @@ from lxdnode.node.records.failover import HANDOVERS, Handover, handed_over_with,
 from lxdnode.node.records.instances import INSTANCES, Expanded, check_created, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.trio_util import run_until
-from lxdnode.node.work_queue import JobKind
 
 logger = structlog.get_logger(__name__)
 _RELEASE = JobKind("release", INSTANCES.name)

@@ -23,6 +23,7 @@ from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.intents import has_replicated_move
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.running.status_writer import StatusWriter
+from lxdnode.node.machinery.work_queue import JobKind, WorkQueue
 from lxdnode.node.members.members import Members
 from lxdnode.node.moves.recovery import MoveRecovery
 from lxdnode.node.records.failover import DIVERGED, DIVERGENCES, HANDOVERS, LEASES, REPLICAS
@@ -45,7 +46,6 @@ from lxdnode.node.settings.keys import HEALING_RESTART_GRACE
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import View
-from lxdnode.node.work_queue import JobKind, WorkQueue
 from lxdnode.raft.fsm.watch import Change, Reset
 from lxdnode.raft.node import RaftNode
 

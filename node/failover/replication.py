@@ -29,7 +29,8 @@ from lxdnode.node.instances.placement import placement, placement_groups
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
-from lxdnode.node.locks import Action, Effect
+from lxdnode.node.machinery.locks import Action, Effect
+from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.members import db as member_db
 from lxdnode.node.operations import turns
 from lxdnode.node.records.failover import (
@@ -47,7 +48,6 @@ from lxdnode.node.records.members import settings_of
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx, View
-from lxdnode.node.trio_util import run_until
 
 SENT = "sent-"
 """Prefix of the set of copies that an instance's own member keeps."""

@@ -12,13 +12,13 @@ from lxdnode.node.failover import db
 from lxdnode.node.failover.replication import SENT, ReplicaRequest, host_volume, prune_all, replicas_in
 from lxdnode.node.history.queries import REPLICATION
 from lxdnode.node.instances import failover_policy
+from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.members.db import name_of
 from lxdnode.node.records.failover import FAILING_OVER, REPLICAS, Copy, Replica, VolumeRef, has_diverged
 from lxdnode.node.records.instances import INSTANCES, Expanded, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx, View
-from lxdnode.node.trio_util import run_until
 
 logger = structlog.get_logger(__name__)
 RECEIVED = "received-"

@@ -11,6 +11,7 @@ from lxdnode.drivers.config import is_false
 from lxdnode.node.failover import db, freshness
 from lxdnode.node.failover.copies import DataCopy, diverged_data_of, startable
 from lxdnode.node.instances import failover_policy, failures, groups
+from lxdnode.node.machinery.timeutil import to_datetime
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.members import Members
 from lxdnode.node.records.failover import (
@@ -27,7 +28,6 @@ from lxdnode.node.records.instances import HEALTH, INSTANCES, STOPPED, UNHEALTHY
 from lxdnode.node.records.members import settings_of
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.store.tables import View
-from lxdnode.node.timeutil import to_datetime
 
 NO_REPLICA = "it has no complete replica yet"
 _NOT_STARTED = "it should run, but has not started yet"

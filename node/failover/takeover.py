@@ -20,7 +20,7 @@ from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.running.status_writer import StatusWriter
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.locks import Action
 from lxdnode.node.members.db import name_of
 from lxdnode.node.records.failover import OLD_REPLICA, Divergence, Handover, pending_handover
 from lxdnode.node.records.instances import INSTANCES, Expanded, expand

@@ -15,13 +15,13 @@ from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.healthchecks.probes import Failure, probe
 from lxdnode.node.instances.driver.handle import HealthState, InstanceHandle
 from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.machinery.trio_util import run_until
+from lxdnode.node.machinery.work_queue import JobKind
 from lxdnode.node.records.healthcheck_keys import Check, check_of
 from lxdnode.node.records.instances import HEALTH, HEALTHY, INSTANCES, STARTING, STOPPED, UNHEALTHY, Health, expand
 from lxdnode.node.records.lifecycle_events import url
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
-from lxdnode.node.trio_util import run_until
-from lxdnode.node.work_queue import JobKind
 
 _CHECK = JobKind("check the health of", INSTANCES.name)
 _FIRST_DELAY = 0.25

@@ -13,9 +13,9 @@ from lxdnode.node.http.connection import Exchange
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.sessions.execution import CommandRequest, ExecSession
+from lxdnode.node.machinery.trio_util import unwrap_exception_groups
 from lxdnode.node.records.healthcheck_keys import Check
 from lxdnode.node.records.instances import Expanded
-from lxdnode.node.trio_util import unwrap_exception_groups
 
 _MAX_OUTPUT = 1 << 20
 _MAX_MESSAGE_LENGTH = 300

@@ -13,6 +13,7 @@ import msgspec
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.node.errors import Invalid, NotFound, PreconditionFailed
+from lxdnode.node.machinery.timeutil import to_datetime
 from lxdnode.node.records.certificates import CERTIFICATES, METRICS_CERTIFICATES
 from lxdnode.node.records.images import IMAGES
 from lxdnode.node.records.instances import INSTANCES, PLACEMENT_GROUPS
@@ -25,7 +26,6 @@ from lxdnode.node.records.settings import SECRET_GROUP, SETTINGS
 from lxdnode.node.records.storage import POOLS, VOLUMES
 from lxdnode.node.settings.keys import SECRETS
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Table, View
-from lxdnode.node.timeutil import to_datetime
 from lxdnode.raft.fsm.transaction import Put, Transaction
 
 Fields = dict[str, Any]

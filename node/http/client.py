@@ -17,9 +17,9 @@ from lxdnode.node.http.connection import HttpResponse, StreamedResponse, read_re
 from lxdnode.node.http.destinations import DestinationFilter
 from lxdnode.node.http.keepalive import enable_tcp_keepalive
 from lxdnode.node.http.proxies import Proxies
+from lxdnode.node.machinery.trio_util import StreamWrapper
 from lxdnode.node.tls.fingerprint import fingerprint_of, fingerprint_of_pem
 from lxdnode.node.tls.stream import RecordLimitedStream
-from lxdnode.node.trio_util import StreamWrapper
 from lxdnode.node.version import VERSION
 
 _USER_AGENT = f"lxd-node/{VERSION}"

@@ -19,7 +19,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import netlink
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http.client import ConnectionOptions, connect_for_https
-from lxdnode.node.trio_util import run_until, unwrap_exception_groups
+from lxdnode.node.machinery.trio_util import run_until, unwrap_exception_groups
 
 _HOSTNAME = "lxd-node"
 _PORT = 3128

@@ -23,8 +23,8 @@ from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.linux.bulk_pipes import BULK_SIZE
 from lxdnode.drivers.linux.fsync import start_writeback
 from lxdnode.node.errors import NodeError
+from lxdnode.node.machinery.trio_util import unwrap_exception_groups
 from lxdnode.node.projects.uploads import Upload
-from lxdnode.node.trio_util import unwrap_exception_groups
 
 PARTS = ("metadata", "rootfs")
 _SUFFIX = {"metadata": "", "rootfs": ".rootfs"}

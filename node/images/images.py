@@ -18,7 +18,7 @@ from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NodeError, No
 from lxdnode.node.images import db, oci
 from lxdnode.node.images.files import PARTS, ImageFiles, IncomingImage, files_of, remove, remove_partial
 from lxdnode.node.images.metadata import MissingMetadata, check_file_boundary, check_not_truncated, describe
-from lxdnode.node.local_state import StateKind, log_recovery_errors
+from lxdnode.node.machinery.local_state import StateKind, log_recovery_errors
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.projects.uploads import Upload
 from lxdnode.node.reconcile.loop import Reconciler

@@ -24,8 +24,8 @@ from lxdnode.drivers.oci.skopeo import Access, Skopeo
 from lxdnode.drivers.storage import fsutil
 from lxdnode.node.errors import TooLarge
 from lxdnode.node.images.files import IncomingImage
+from lxdnode.node.machinery.trio_util import unwrap_exception_groups
 from lxdnode.node.projects.uploads import Upload
-from lxdnode.node.trio_util import unwrap_exception_groups
 
 WORK_PREFIX = ".oci-"
 """Prefix of the working directories, which are in the directory of the images."""

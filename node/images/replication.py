@@ -11,14 +11,14 @@ import trio
 
 from lxdnode.node.images import db
 from lxdnode.node.images.images import Images
+from lxdnode.node.machinery.trio_util import Sliced
+from lxdnode.node.machinery.work_queue import JobKind, WorkQueue
 from lxdnode.node.records.images import IMAGES, PLACEMENTS
 from lxdnode.node.records.members import MEMBER_SETTINGS, MEMBERS, is_witness, settings_of
 from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.settings.keys import IMAGE_COPIES
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
-from lxdnode.node.trio_util import Sliced
-from lxdnode.node.work_queue import JobKind, WorkQueue
 from lxdnode.raft.node import RaftNode
 
 _WAIT = 5.0

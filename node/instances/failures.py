@@ -4,9 +4,9 @@ from datetime import datetime
 
 import msgspec
 
+from lxdnode.node.machinery.timeutil import to_datetime
 from lxdnode.node.records.instances import FAILURES, STOPPED, Expanded, Failure
 from lxdnode.node.store.tables import View
-from lxdnode.node.timeutil import to_datetime
 
 _LOOP_RESTARTS = 3
 """Restarts in a row from which an instance counts as restarting even while it runs."""

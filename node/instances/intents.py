@@ -13,7 +13,7 @@ from typing import Any, Literal
 import msgspec
 
 from lxdnode.node.errors import NodeError, NotFound, Superseded, Unavailable
-from lxdnode.node.local_state import LocalState, N, StateKind, log_recovery_errors
+from lxdnode.node.machinery.local_state import LocalState, N, StateKind, log_recovery_errors
 from lxdnode.node.records.failover import VolumeRef
 from lxdnode.node.records.instances import INSTANCES, Instance
 from lxdnode.node.state import Node

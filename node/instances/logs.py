@@ -15,9 +15,9 @@ import trio
 
 from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.oci.config import is_application
-from lxdnode.node.budgets import LOGS
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.driver.handle import InstancePaths
+from lxdnode.node.machinery.budgets import LOGS
 from lxdnode.node.projects import record_budget
 from lxdnode.node.records.instances import INSTANCES
 from lxdnode.node.records.projects import qualify

@@ -25,6 +25,8 @@ from lxdnode.node.instances.config import vm_disks
 from lxdnode.node.instances.config.volatile import EXIT_STATUS
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.machinery.timeutil import ZERO_TIME, to_datetime
+from lxdnode.node.machinery.trio_util import take_turn
 from lxdnode.node.records.instances import (
     STATUS_CODES,
     STOPPED,
@@ -36,8 +38,6 @@ from lxdnode.node.records.instances import (
 )
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
-from lxdnode.node.timeutil import ZERO_TIME, to_datetime
-from lxdnode.node.trio_util import take_turn
 
 logger = structlog.get_logger(__name__)
 T = TypeVar("T")

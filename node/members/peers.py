@@ -14,6 +14,7 @@ from OpenSSL.crypto import FILETYPE_ASN1, X509, dump_certificate
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.http.connection import Exchange, HttpResponse, request
 from lxdnode.node.http.keepalive import enable_tcp_keepalive
+from lxdnode.node.machinery.trio_util import StreamWrapper, run_until, take_turn, unwrap_exception_groups
 from lxdnode.node.members.db import find_member, name_of, pins
 from lxdnode.node.members.members import REACHABLE_WITHIN
 from lxdnode.node.records.members import MEMBERS
@@ -23,7 +24,6 @@ from lxdnode.node.store.tables import View
 from lxdnode.node.tls.chain_limits import reject_expensive_chains
 from lxdnode.node.tls.fingerprint import fingerprint_of
 from lxdnode.node.tls.stream import Step, TLSStream
-from lxdnode.node.trio_util import StreamWrapper, run_until, take_turn, unwrap_exception_groups
 from lxdnode.raft.consensus.membership import is_removed
 
 logger = structlog.get_logger(__name__)

@@ -19,12 +19,12 @@ from lxdnode.drivers.linux.usage import Usage
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.states import read_each
+from lxdnode.node.machinery.tasks import Task
 from lxdnode.node.metrics import usage_file
 from lxdnode.node.metrics.usage_file import SLOT_SECONDS, SLOTS, UsageSample
 from lxdnode.node.records.instances import INSTANCES
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
-from lxdnode.node.tasks import Task
 
 MEMBER = "member"
 """The subject that stands for this member. All others are instance IDs."""

@@ -15,7 +15,7 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.http import client as http_client
 from lxdnode.node.http.destinations import DestinationFilter
 from lxdnode.node.http.websocket_client import upgrade
-from lxdnode.node.trio_util import unwrap_exception_groups
+from lxdnode.node.machinery.trio_util import unwrap_exception_groups
 
 _CONNECT_TIMEOUT = 10.0
 """Connection timeout in seconds."""

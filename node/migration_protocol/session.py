@@ -31,6 +31,7 @@ from lxdnode.drivers.storage import block_volume_files, fsutil, rsync
 from lxdnode.drivers.storage.stream_format import Fits, Stream, Subvolume
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http.operation_websockets import CONTROL, Socket
+from lxdnode.node.machinery.trio_util import unwrap_exception_groups
 from lxdnode.node.migration_protocol.fs_channel import TRANSFER_ABORTED, FilesystemChannel
 from lxdnode.node.migration_protocol.messages import (
     BLOCK,
@@ -51,7 +52,6 @@ from lxdnode.node.migration_protocol.messages import (
     encode_result,
     encode_subvolumes,
 )
-from lxdnode.node.trio_util import unwrap_exception_groups
 
 FS_SOCKET = "fs"
 CRIU_SOCKET = "criu"

@@ -15,13 +15,13 @@ from lxdnode.node.errors import NodeError, Unavailable, error_message
 from lxdnode.node.instances import db, snapshot_db
 from lxdnode.node.instances.config import cloud_init
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.local_state import LocalState, StateKind
+from lxdnode.node.machinery.local_state import LocalState, StateKind
+from lxdnode.node.machinery.sagas import Abandoned, NotUndone, Progress, Saga
 from lxdnode.node.members.db import is_clustered, name_of
 from lxdnode.node.moves.source import MoveSource
 from lxdnode.node.operations.cancellation import shielded
 from lxdnode.node.records.failover import pending_handover
 from lxdnode.node.records.instances import INSTANCES, STATUS, Devices, Expanded, expand
-from lxdnode.node.sagas import Abandoned, NotUndone, Progress, Saga
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
 

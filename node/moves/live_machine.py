@@ -17,13 +17,13 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http.operation_websockets import Socket, receive_into, send_from
 from lxdnode.node.instances.driver.interface import MachineDescription
+from lxdnode.node.machinery.trio_util import unwrap_exception_groups
 from lxdnode.node.members.peers import Peers
 from lxdnode.node.migration_protocol.dial import open_member_websocket
 from lxdnode.node.moves.volumes import Carried
 from lxdnode.node.records.instances import Expanded
 from lxdnode.node.storage import disks
 from lxdnode.node.store.tables import View
-from lxdnode.node.trio_util import unwrap_exception_groups
 
 logger = structlog.get_logger(__name__)
 _MESSAGE_SIZE = 256 << 10

@@ -12,7 +12,8 @@ from lxdnode.node.instances import name_reservations
 from lxdnode.node.instances.intents import MOVES, MoveIntent
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.volumes.backup_paths import remove as remove_backups
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.locks import Action
+from lxdnode.node.machinery.work_queue import JobKind
 from lxdnode.node.members.db import members
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.moves.decisions import Ending, what_ends_move
@@ -24,7 +25,6 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx
-from lxdnode.node.work_queue import JobKind
 
 T = TypeVar("T")
 logger = structlog.get_logger(__name__)

@@ -23,7 +23,8 @@ from lxdnode.node.instances.driver.interface import LiveMigrationDriver
 from lxdnode.node.instances.driver.run_state import Event
 from lxdnode.node.instances.intents import MOVES, MoveIntent, check_no_pending_shift
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.locks import Action
+from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.members.db import name_of
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.moves import live_machine, live_sync, volumes
@@ -37,7 +38,6 @@ from lxdnode.node.records.instances import BACKUPS, INSTANCES, Instance, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx
-from lxdnode.node.trio_util import run_until
 
 logger = structlog.get_logger(__name__)
 StopCallback = Callable[[Sequence[InstanceHandle]], Awaitable[None]]

@@ -24,7 +24,7 @@ from lxdnode.node.instances.driver.run_state import Event
 from lxdnode.node.instances.intents import MOVES, MoveIntent, check_name_unused
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.volumes.volume_layout import layout_of, root_size
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.locks import Action
 from lxdnode.node.members.peers import Peers
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.moves import live_sync

@@ -8,6 +8,7 @@ import msgspec
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.network import keys
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members.db import name_of
 from lxdnode.node.networks import used_by
 from lxdnode.node.networks.manager import Networks
@@ -17,7 +18,6 @@ from lxdnode.node.records.instances import INSTANCES, expand
 from lxdnode.node.records.networks import FORWARDS, NETWORKS, OVERLAY, PORTS, Network, network_project
 from lxdnode.node.records.projects import get_project, instance_url, with_project
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
-from lxdnode.node.trio_util import Sliced
 
 
 class NetworkAllocation(msgspec.Struct):

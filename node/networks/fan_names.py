@@ -17,6 +17,7 @@ from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import NETWORK
 from lxdnode.drivers.network.network import Network as Bridge
 from lxdnode.node.errors import NodeError
+from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.members.db import is_clustered
 from lxdnode.node.networks.static_leases import NetworkLeases
 from lxdnode.node.records.instances import INSTANCES, find_qualified
@@ -24,7 +25,6 @@ from lxdnode.node.records.members import MEMBERS
 from lxdnode.node.records.networks import FAN_LEASES, FanLease, FanLeases
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
-from lxdnode.node.trio_util import run_until
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)

@@ -27,6 +27,7 @@ from lxdnode.drivers.network.port_ranges import parse_port_ranges
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.cluster_resources.reconciler import ResourceReconciler
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members.db import name_of
 from lxdnode.node.networks import acls, db, forwards, nic_acls, used_by
 from lxdnode.node.networks.external import db as external_db
@@ -41,7 +42,6 @@ from lxdnode.node.records.profiles import PROFILES
 from lxdnode.node.records.projects import qualify, split_qualified, with_project
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
-from lxdnode.node.trio_util import Sliced
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)

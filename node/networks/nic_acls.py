@@ -8,11 +8,11 @@ from lxdnode.drivers.devices.nic.spoof_filter import IP_FILTERS
 from lxdnode.drivers.network import acl
 from lxdnode.drivers.network.allocation import eui64
 from lxdnode.node.errors import Invalid, error_context
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.networks import acls, used_by
 from lxdnode.node.records.instances import INSTANCES, ChangedInstances, Devices, Expanded, expand
 from lxdnode.node.records.networks import OVERLAY, find_acl, find_nic_network, network_project
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
-from lxdnode.node.trio_util import Sliced
 from lxdnode.raft.node import RaftNode
 
 _LINK_LOCAL = IPv6Network("fe80::/64")

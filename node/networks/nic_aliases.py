@@ -16,6 +16,8 @@ from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import is_set
 from lxdnode.drivers.network.network import Network as Bridge
 from lxdnode.node.errors import Invalid
+from lxdnode.node.machinery.tasks import Task, Wakeup
+from lxdnode.node.machinery.trio_util import Sliced, run_until
 from lxdnode.node.networks import used_by
 from lxdnode.node.networks.static_leases import NetworkLeases
 from lxdnode.node.records.instances import INSTANCES, ChangedInstances, Devices, Expanded, devices_of, expand
@@ -29,8 +31,6 @@ from lxdnode.node.records.networks import (
 )
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
-from lxdnode.node.tasks import Task, Wakeup
-from lxdnode.node.trio_util import Sliced, run_until
 
 _PAUSE = 0.05
 """Shortest time between two updates in seconds, which limits the work that an instance can cause with DHCP."""

@@ -19,6 +19,8 @@ from lxdnode.drivers.network.overlay.overlay import Overlay
 from lxdnode.drivers.network.overlay.spec import Mesh, OffLimits, Policy, Spec
 from lxdnode.drivers.network.overlay.wireguard import WireGuard
 from lxdnode.node.errors import NotFound, error_message
+from lxdnode.node.machinery.tasks import Task, Wakeup
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.networks import acls, overlay_endpoints
 from lxdnode.node.records.members import CLUSTERS, MEMBERS, is_witness
 from lxdnode.node.records.networks import ENDPOINTS, NETWORKS, PORTS, Network, Port, port_key, ports_of
@@ -26,8 +28,6 @@ from lxdnode.node.records.projects import qualify
 from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
-from lxdnode.node.tasks import Task, Wakeup
-from lxdnode.node.trio_util import Sliced
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)

@@ -15,12 +15,12 @@ from lxdnode.drivers.network import dnsmasq
 from lxdnode.drivers.network.dnsmasq import StaticLease
 from lxdnode.drivers.network.leases import Lease
 from lxdnode.drivers.network.network import Network as Bridge
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.networks.used_by import HeldAddresses, Nic, nics_of
 from lxdnode.node.projects.restrictions import is_restricted
 from lxdnode.node.records.instances import INSTANCES, STOPPED, ChangedInstances, Expanded, expand
 from lxdnode.node.records.projects import PROJECTS, split_qualified
 from lxdnode.node.store.tables import View
-from lxdnode.node.trio_util import Sliced
 from lxdnode.raft.node import RaftNode
 
 _Address = tuple[str, str]

@@ -11,12 +11,12 @@ from dataclasses import dataclass
 from lxdnode.drivers.config import split_list
 from lxdnode.drivers.devices.device import Device
 from lxdnode.drivers.devices.nic.keys import expand_network
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.records.instances import INSTANCES, Expanded, devices_of, expand
 from lxdnode.node.records.networks import Network, network_project
 from lxdnode.node.records.profiles import PROFILES
 from lxdnode.node.records.projects import instance_url, profile_url, project_names
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
-from lxdnode.node.trio_util import Sliced
 
 _TYPES = ("bridged", "macvlan", "physical", "sriov", "ipvlan", "routed")
 HeldAddresses = Mapping[tuple[str, str], str]

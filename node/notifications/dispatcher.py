@@ -11,12 +11,12 @@ import trio
 
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.http.proxies import Proxies
+from lxdnode.node.machinery.tasks import Wakeup
 from lxdnode.node.notifications import channels, mail, messages, webhook
 from lxdnode.node.notifications.ledger import Ledger
 from lxdnode.node.records.notifications import CHANNELS, Channel, Delivery, Problem
 from lxdnode.node.records.offsite_backups import is_paused
 from lxdnode.node.state import Node
-from lxdnode.node.tasks import Wakeup
 
 logger = structlog.get_logger(__name__)
 

@@ -6,12 +6,12 @@ from datetime import UTC, datetime
 
 import msgspec
 
+from lxdnode.node.machinery.timeutil import to_datetime
 from lxdnode.node.members.db import is_clustered, name_of
 from lxdnode.node.notifications import channels
 from lxdnode.node.notifications.ledger import key_of
 from lxdnode.node.records.notifications import RESOLVED, SEVERITIES, Channel, Problem, Severity
 from lxdnode.node.store.tables import View
-from lxdnode.node.timeutil import to_datetime
 
 _MAX_ITEMS = 100
 _MAX_TEXT = 3500

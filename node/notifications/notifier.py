@@ -10,6 +10,7 @@ import msgspec
 import trio
 
 from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.machinery.tasks import Task, Wakeup
 from lxdnode.node.members.db import members
 from lxdnode.node.notifications import channels
 from lxdnode.node.notifications.dispatcher import Dispatcher, Sender
@@ -28,7 +29,6 @@ from lxdnode.node.records.notifications import (
 from lxdnode.node.records.offsite_backups import RECOVERY
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Table, Tx
-from lxdnode.node.tasks import Task, Wakeup
 from lxdnode.raft.node import RaftNode
 
 REPORT_PATH = "/internal/notifications/problems"

@@ -11,7 +11,7 @@ import structlog
 import trio
 
 from lxdnode.node.errors import NodeError
-from lxdnode.node.local_state import LocalState, StateKind
+from lxdnode.node.machinery.local_state import LocalState, StateKind
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.notifications import channels
 from lxdnode.node.notifications.dispatcher import Dispatcher, Sender

@@ -25,6 +25,7 @@ from lxdnode.node.cluster.restore_pools import is_in_state_directory
 from lxdnode.node.errors import Invalid, NodeError, error_message, first_exception
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.images import Images
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.offsite_backups import catalog, manifest
 from lxdnode.node.offsite_backups.capture import Captured, CaptureLost, Capturer, Chain
@@ -53,7 +54,6 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.transfer import scratch_volume
 from lxdnode.node.store.tables import Tx
-from lxdnode.node.trio_util import Sliced
 
 logger = structlog.get_logger(__name__)
 _ARGUMENT_BYTES = 1 << 20

@@ -30,7 +30,7 @@ from lxdnode.node.instances.config import volatile
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes.volume_layout import layout_of, root_volume
-from lxdnode.node.locks import Action, Effect
+from lxdnode.node.machinery.locks import Action, Effect
 from lxdnode.node.offsite_backups.coverage import Subject
 from lxdnode.node.offsite_backups.manifest import GROUP_VERSION, INSTANCE_TREE, Manifest, SavedInstance, SavedVolume
 from lxdnode.node.operations.cancellation import interruptible

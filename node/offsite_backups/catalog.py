@@ -12,6 +12,7 @@ import msgspec
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.restic.repository import Snapshot
 from lxdnode.node.errors import Forbidden, NotFound, Superseded, Unavailable, error_message, first_exception
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.offsite_backups import manifest, retention
 from lxdnode.node.offsite_backups.jobs import Session
 from lxdnode.node.offsite_backups.manifest import Entry
@@ -38,7 +39,6 @@ from lxdnode.node.records.projects import find_project, names_of_ids, project_id
 from lxdnode.node.records.storage import POOLS, VOLUMES, Volume
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View, in_batches
-from lxdnode.node.trio_util import Sliced
 
 Condition = Literal["Good", "Suspect", "Missing"]
 MAX_SERIES_IF_RESTRICTED = 5000

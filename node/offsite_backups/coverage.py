@@ -11,6 +11,7 @@ import msgspec
 from lxdnode.drivers.storage.snapshot_keys import find_next_due, is_never
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances import groups
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.offsite_backups import catalog
 from lxdnode.node.offsite_backups.jobs import running_jobs
 from lxdnode.node.offsite_backups.targets import all_series, state_of
@@ -39,7 +40,6 @@ from lxdnode.node.settings.settings import value_of
 from lxdnode.node.state import Node
 from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
-from lxdnode.node.trio_util import Sliced
 
 State = Literal["OK", "Pending", "Overdue", "Failed", "Suspect", "Unscheduled", "Excluded"]
 CONFIGURATION = "configuration"

@@ -13,6 +13,7 @@ import trio
 from lxdnode.drivers.restic.repository import Damaged, Locked, NoRepository, Refused, RepositoryError
 from lxdnode.drivers.storage import fsutil
 from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members.db import name_of
 from lxdnode.node.offsite_backups import catalog, targets
 from lxdnode.node.offsite_backups.jobs import Jobs, Session, check_not_paused, naming
@@ -21,7 +22,6 @@ from lxdnode.node.operations.operations import Operation
 from lxdnode.node.records.offsite_backups import TARGET_STATES, TARGETS, Target, is_paused
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
-from lxdnode.node.trio_util import Sliced
 
 PROBE_URL = "/internal/backup-targets/probe"
 _APPEND_ONLY = 'If the target is meant to refuse deletions, run "lxd-node backup target set {} append_only=true"'

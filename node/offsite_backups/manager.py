@@ -15,6 +15,8 @@ from lxdnode.node.cluster.recovery import Recovery
 from lxdnode.node.errors import NotFound
 from lxdnode.node.images.images import Images
 from lxdnode.node.instance_manager import InstanceManager
+from lxdnode.node.machinery.tasks import Task
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.offsite_backups import targets
 from lxdnode.node.offsite_backups.backups import Backups
 from lxdnode.node.offsite_backups.capture import Capturer
@@ -41,8 +43,6 @@ from lxdnode.node.records.storage import VOLUMES
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
-from lxdnode.node.tasks import Task
-from lxdnode.node.trio_util import Sliced
 
 _TABLES = (TARGETS, TARGET_STATES, SERIES, RECOVERY, SETTINGS, PROJECTS, PROFILES, INSTANCES, VOLUMES, IMAGES)
 _MIN_INTERVAL = 30.0

@@ -42,8 +42,9 @@ from lxdnode.node.instances.config import volatile
 from lxdnode.node.instances.db import InstanceSpec
 from lxdnode.node.instances.volumes.source import FilesSource
 from lxdnode.node.instances.volumes.volume_layout import root_quota, root_volume
-from lxdnode.node.local_state import StateKind
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.local_state import StateKind
+from lxdnode.node.machinery.locks import Action
+from lxdnode.node.machinery.sagas import Abandoned, Objects, Progress, Saga
 from lxdnode.node.offsite_backups import manifest
 from lxdnode.node.offsite_backups.manifest import FILES_PART, SavedBackup, SavedInstance
 from lxdnode.node.offsite_backups.restore_plan import (
@@ -63,7 +64,6 @@ from lxdnode.node.projects import restrictions
 from lxdnode.node.records.instances import INSTANCES, STATUS, Expanded, expand
 from lxdnode.node.records.projects import IMAGES_FEATURE, effective_project
 from lxdnode.node.records.storage import POOLS, VolumeSnapshot, to_driver_snapshot, to_driver_volume
-from lxdnode.node.sagas import Abandoned, Objects, Progress, Saga
 from lxdnode.node.state import Node
 from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.import_checks import validate_volume

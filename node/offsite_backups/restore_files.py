@@ -26,7 +26,7 @@ from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, not_fou
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import intents
 from lxdnode.node.instances.volumes.volume_layout import root_quota, root_volume
-from lxdnode.node.locks import Action, Effect
+from lxdnode.node.machinery.locks import Action, Effect
 from lxdnode.node.offsite_backups.manifest import SavedBackup, SavedInstance
 from lxdnode.node.offsite_backups.restore import DISK_IDMAP, announce
 from lxdnode.node.offsite_backups.restore_plan import (

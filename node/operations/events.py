@@ -16,9 +16,9 @@ import msgspec
 import structlog
 import trio
 
-from lxdnode.node import budgets
 from lxdnode.node.auth.identity import Caller
 from lxdnode.node.history.history import Gap, History
+from lxdnode.node.machinery import budgets
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.operations.visibility import redact_event
 from lxdnode.node.records.members import STANDALONE

@@ -19,8 +19,8 @@ import structlog
 import trio
 
 from lxdnode.drivers.cpu_work import compute
-from lxdnode.node import budgets
 from lxdnode.node.errors import error_message
+from lxdnode.node.machinery import budgets
 
 logger = structlog.get_logger(__name__)
 

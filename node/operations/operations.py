@@ -14,7 +14,6 @@ import structlog
 import trio
 
 from lxdnode.drivers.errors import with_remedy
-from lxdnode.node import budgets
 from lxdnode.node.auth.identity import Caller, current_requestor
 from lxdnode.node.errors import (
     Invalid,
@@ -26,6 +25,7 @@ from lxdnode.node.errors import (
     not_found,
 )
 from lxdnode.node.http.operation_websockets import OperationWebsockets, new_secret
+from lxdnode.node.machinery import budgets
 from lxdnode.node.operations import cancellation
 from lxdnode.node.operations.journal import Entry, Journal
 from lxdnode.node.operations.turns import Turns, is_client_restricted

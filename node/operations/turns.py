@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 import trio
 
 from lxdnode.drivers.cpu_work import origin
-from lxdnode.node import locks
 from lxdnode.node.errors import OverBudget
+from lxdnode.node.machinery import locks
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.records.projects import find_project
 from lxdnode.node.store.tables import View

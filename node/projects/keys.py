@@ -6,7 +6,7 @@ from dataclasses import replace
 from ipaddress import IPv4Network, IPv6Network, ip_network
 
 from lxdnode.drivers.config import Key, Table, boolean, one_of, only_for, size, split_list, uint32
-from lxdnode.node.budgets import LOGS, RECORDS
+from lxdnode.node.machinery.budgets import LOGS, RECORDS
 from lxdnode.node.records.projects import IMAGES_FEATURE, NETWORKS_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE
 from lxdnode.node.settings.keys import SERVER_KEYS, TRASH_RETENTION
 

@@ -5,8 +5,8 @@ from collections.abc import Collection, Iterator
 from typing import Any
 
 from lxdnode.drivers.config import format_size, parse_size
-from lxdnode.node.budgets import RECORDS, Budget
 from lxdnode.node.errors import Forbidden
+from lxdnode.node.machinery.budgets import RECORDS, Budget
 from lxdnode.node.projects.restrictions import is_restricted
 from lxdnode.node.records.external_addresses import LOAD_BALANCERS
 from lxdnode.node.records.images import ALIASES, IMAGES, REGISTRIES, image_group

@@ -19,8 +19,8 @@ import msgspec
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.keys import expiry_time
-from lxdnode.node.budgets import RECORDS
 from lxdnode.node.errors import Invalid, NotFound
+from lxdnode.node.machinery.budgets import RECORDS
 from lxdnode.node.projects import limits, record_budget
 from lxdnode.node.projects.restrictions import is_restricted
 from lxdnode.node.records import lifecycle_events

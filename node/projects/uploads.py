@@ -5,8 +5,8 @@ from collections import Counter
 from pathlib import Path
 
 from lxdnode.drivers.config import format_size
-from lxdnode.node.budgets import current_account
 from lxdnode.node.errors import TooLarge
+from lxdnode.node.machinery.budgets import current_account
 from lxdnode.node.projects import limits, restrictions
 from lxdnode.node.records.projects import find_project
 from lxdnode.node.store.tables import View

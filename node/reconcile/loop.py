@@ -5,9 +5,9 @@ from dataclasses import dataclass
 
 import trio
 
-from lxdnode.node.tasks import TaskRunner
-from lxdnode.node.trio_util import Sliced
-from lxdnode.node.work_queue import JobKind, Work, WorkQueue
+from lxdnode.node.machinery.tasks import TaskRunner
+from lxdnode.node.machinery.trio_util import Sliced
+from lxdnode.node.machinery.work_queue import JobKind, Work, WorkQueue
 from lxdnode.raft.fsm.watch import Reset
 from lxdnode.raft.node import RaftNode
 

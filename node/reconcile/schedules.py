@@ -14,11 +14,11 @@ from typing import NamedTuple, Protocol
 import trio
 
 from lxdnode.node.errors import NotFound, Superseded
+from lxdnode.node.machinery.tasks import Task, Wakeup
+from lxdnode.node.machinery.work_queue import JobKind
 from lxdnode.node.operations import turns
 from lxdnode.node.records.instances import OWN_TABLES, owners
 from lxdnode.node.state import Node
-from lxdnode.node.tasks import Task, Wakeup
-from lxdnode.node.work_queue import JobKind
 from lxdnode.raft.fsm.state import State
 
 CLOCK_ERROR = 86400.0

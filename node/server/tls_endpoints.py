@@ -7,6 +7,7 @@ import structlog
 import trio
 
 from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.machinery.trio_util import unwrap_exception_groups
 from lxdnode.node.members import db as member_db
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.records.acme import ACME_CERTIFICATES, CURRENT
@@ -18,7 +19,6 @@ from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls import keypair
 from lxdnode.node.tls.keypair import KeyPair
-from lxdnode.node.trio_util import unwrap_exception_groups
 
 logger = structlog.get_logger(__name__)
 

@@ -25,8 +25,8 @@ from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.volumes.volume_layout import root_volume
-from lxdnode.node.local_state import log_recovery_errors
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.local_state import log_recovery_errors
+from lxdnode.node.machinery.locks import Action
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.records.instances import INSTANCES, STOPPED, Instance, expand
 from lxdnode.node.records.instances import SNAPSHOTS as SNAPSHOT_RECORDS

@@ -18,7 +18,8 @@ from lxdnode.drivers.storage import snapshot_keys
 from lxdnode.node.errors import NodeError, Superseded, Unavailable
 from lxdnode.node.exports.manager import Backups
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.locks import Action
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.projects import restrictions
 from lxdnode.node.reconcile.schedules import CLOCK_ERROR, Job, JobScheduler, first_expiry
 from lxdnode.node.records.failover import pending_handover
@@ -41,7 +42,6 @@ from lxdnode.node.snapshots.manager import Snapshots
 from lxdnode.node.state import Node
 from lxdnode.node.storage import backup_db
 from lxdnode.node.store.tables import Tx
-from lxdnode.node.trio_util import Sliced
 
 logger = structlog.get_logger(__name__)
 

@@ -8,7 +8,7 @@ import trio
 from lxdnode.drivers.images.compressors import SQUASHFS
 from lxdnode.drivers.linux import bulk_pipes
 from lxdnode.node.errors import Invalid, NodeError, Unavailable
-from lxdnode.node.trio_util import unwrap_exception_groups
+from lxdnode.node.machinery.trio_util import unwrap_exception_groups
 
 Pack = Callable[[int], Awaitable[None]]
 """Writes a tarball to a descriptor. A client's cancellation may interrupt it."""

@@ -12,7 +12,7 @@ from lxdnode.drivers.devices.disk import attaches_volume, renamed_source, subpat
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Invalid, NodeError, NotFound
-from lxdnode.node.locks import Action, Locks
+from lxdnode.node.machinery.locks import Action, Locks
 from lxdnode.node.members.db import name_of
 from lxdnode.node.records.instances import INSTANCES, Expanded, InstanceIndex, expand, profile_users
 from lxdnode.node.records.profiles import PROFILES

@@ -16,7 +16,8 @@ from lxdnode.drivers.storage.stream_format import Subvolume
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.images import Images
-from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.machinery.local_state import log_recovery_errors
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members.db import name_of
 from lxdnode.node.migration_protocol.session import Sink
 from lxdnode.node.projects import limits, trash
@@ -42,7 +43,6 @@ from lxdnode.node.storage.volume_migrations import VolumeMigrations
 from lxdnode.node.storage.volume_scheduler import VolumeScheduler
 from lxdnode.node.storage.volumes import Volumes
 from lxdnode.node.store.tables import Tx, View
-from lxdnode.node.trio_util import Sliced
 
 logger = structlog.get_logger(__name__)
 

@@ -16,7 +16,8 @@ from lxdnode.drivers.storage.base import Freezer, Kind
 from lxdnode.drivers.storage.block_volume_files import set_in_place, size_of
 from lxdnode.drivers.storage.registry import STREAM_FORMATS, needs_trust
 from lxdnode.drivers.storage.stream_format import Consumer, History, Stream, StreamFormat, Subvolume, member_name
-from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.machinery.local_state import log_recovery_errors
+from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.migration_protocol.messages import Snapshot
 from lxdnode.node.migration_protocol.session import Sink, StreamSource
 from lxdnode.node.state import Node
@@ -24,7 +25,6 @@ from lxdnode.node.storage.import_checks import CheckpointValidator, validate_vol
 from lxdnode.node.storage.instance_snapshots import instance_volumes
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.transfer import copy
-from lxdnode.node.trio_util import run_until
 
 _MAX_STREAMS, _MAX_NAME_BYTES = 2000, 255
 """Maximum number of streams in a backup, since tar gets all names at once, and maximum file name length in bytes."""

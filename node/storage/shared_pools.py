@@ -21,7 +21,7 @@ from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
 from lxdnode.drivers.storage.registry import find
 from lxdnode.node.errors import NodeError
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.locks import Action
 from lxdnode.node.members.db import is_clustered
 from lxdnode.node.records.storage import KIND, NOUN, POOLS, RECOVER, Pool, to_driver_volume
 from lxdnode.node.state import Node

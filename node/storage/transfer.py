@@ -26,10 +26,10 @@ from lxdnode.drivers.storage.base import SCRATCH, Driver, Freezer, Kind, Streami
 from lxdnode.drivers.storage.keys import QUOTA_DRIVERS
 from lxdnode.drivers.storage.refresh import Stage, Transfer
 from lxdnode.drivers.storage.rsync import Destination
+from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.records.instances import Snapshot
 from lxdnode.node.records.storage import VolumeSnapshot
 from lxdnode.node.storage.disk_limits import TRANSFER_QUOTA_FACTOR
-from lxdnode.node.trio_util import run_until
 
 S = TypeVar("S", Snapshot, VolumeSnapshot)
 Validate = Callable[[Path, str], Awaitable[None]]

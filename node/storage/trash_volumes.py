@@ -7,7 +7,8 @@ from functools import partial
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError, error_message
-from lxdnode.node.local_state import StateKind
+from lxdnode.node.machinery.local_state import StateKind
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.projects import trash
 from lxdnode.node.projects.trash import volumes_of
 from lxdnode.node.records.projects import PROJECTS
@@ -17,7 +18,6 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage.pools import Pools, recover_volume_rename
 from lxdnode.node.storage.volume_snapshots import SHIFTS, ShiftIntent
 from lxdnode.node.store.tables import Tx
-from lxdnode.node.trio_util import Sliced
 
 TABLES = (TRASH.name, PROJECTS.name, POOLS.name)
 """The tables whose changes can make an entry due."""

@@ -13,8 +13,8 @@ import yaml
 from lxdnode.drivers.images.metadata import dump_yaml, load_untrusted_yaml
 from lxdnode.drivers.storage.base import ContentType
 from lxdnode.node.errors import Invalid
+from lxdnode.node.machinery.timeutil import ZERO_TIME, expiry_seconds, to_datetime
 from lxdnode.node.records.storage import Pool, Volume, VolumeSnapshot
-from lxdnode.node.timeutil import ZERO_TIME, expiry_seconds, to_datetime
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _NULL = ("null", "~", "")

@@ -22,8 +22,8 @@ from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.refresh import Stage
 from lxdnode.drivers.storage.registry import STREAM_FORMATS
 from lxdnode.node.errors import Invalid
-from lxdnode.node.local_state import log_recovery_errors
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.local_state import log_recovery_errors
+from lxdnode.node.machinery.locks import Action
 from lxdnode.node.migration_protocol.messages import MAX_SNAPSHOTS
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.records.storage import (

@@ -18,7 +18,7 @@ from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.errors import Invalid, Superseded, not_found
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.locks import Action
 from lxdnode.node.operations.cancellation import OperationCancelled, interruptible, point_of_no_return
 from lxdnode.node.records.storage import (
     POOLS,

@@ -20,7 +20,7 @@ from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.refresh import Stage
 from lxdnode.node.errors import NodeError
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.locks import Action
 from lxdnode.node.migration_protocol.messages import BLOCK, RSYNC, Header, Snapshot
 from lxdnode.node.migration_protocol.session import (
     MigrationSockets,

@@ -10,7 +10,8 @@ from contextlib import AbstractAsyncContextManager
 import msgspec
 
 from lxdnode.drivers.storage import snapshot_keys
-from lxdnode.node.local_state import StateKind
+from lxdnode.node.machinery.local_state import StateKind
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.projects import restrictions
 from lxdnode.node.reconcile.schedules import CLOCK_ERROR, Job, JobScheduler, first_expiry
 from lxdnode.node.records.projects import PROJECTS
@@ -18,7 +19,6 @@ from lxdnode.node.records.storage import POOLS, VOLUME_SNAPSHOTS, VOLUMES, Volum
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
-from lxdnode.node.trio_util import Sliced
 
 
 class Cursor(msgspec.Struct):

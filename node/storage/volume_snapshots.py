@@ -25,8 +25,8 @@ from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, local_zone, snapshot_name
 from lxdnode.node.errors import NodeError, NotFound, Superseded, TooLarge
-from lxdnode.node.local_state import LocalState, StateKind, log_recovery_errors
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.local_state import LocalState, StateKind, log_recovery_errors
+from lxdnode.node.machinery.locks import Action
 from lxdnode.node.projects import trash
 from lxdnode.node.records.failover import is_volume_handed_over
 from lxdnode.node.records.storage import (

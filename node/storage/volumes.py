@@ -19,8 +19,8 @@ from lxdnode.drivers.storage import fsutil, initial_owner, keys
 from lxdnode.drivers.storage.base import Driver, ImageContent, Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.errors import Invalid, NodeError, NotFound, Unavailable
-from lxdnode.node.local_state import LocalState, StateKind, log_recovery_errors
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.local_state import LocalState, StateKind, log_recovery_errors
+from lxdnode.node.machinery.locks import Action
 from lxdnode.node.members.db import find_member
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.projects import limits, restrictions, trash

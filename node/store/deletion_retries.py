@@ -9,7 +9,7 @@ from functools import partial
 import structlog
 
 from lxdnode.node.errors import Unavailable
-from lxdnode.node.tasks import Task
+from lxdnode.node.machinery.tasks import Task
 
 logger = structlog.get_logger(__name__)
 _RETRY_INTERVAL = 0.5

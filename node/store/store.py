@@ -13,8 +13,8 @@ import trio
 
 from lxdnode.drivers.cpu_work import origin
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.node import budgets
 from lxdnode.node.errors import AlreadyDone, Invalid, NodeError, TooLarge, Unavailable
+from lxdnode.node.machinery import budgets
 from lxdnode.node.store import follow_ups
 from lxdnode.node.store.commit_markers import CommitMarkers, marker_index
 from lxdnode.node.store.evaluation import Evaluator

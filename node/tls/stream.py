@@ -12,8 +12,8 @@ import trio
 from OpenSSL import SSL
 from OpenSSL.crypto import FILETYPE_ASN1, dump_certificate
 
+from lxdnode.node.machinery.trio_util import StreamWrapper
 from lxdnode.node.tls.chain_limits import ScreenedConnection
-from lxdnode.node.trio_util import StreamWrapper
 
 _READ = 256 * 2**10
 _RECORD = 16 * 2**10

@@ -17,8 +17,8 @@ from random import randbytes
 import trio
 
 from lxdnode.api.server.tls_listener import make_context
-from lxdnode.node import garbage_collector
 from lxdnode.node.errors import Unavailable
+from lxdnode.node.machinery import garbage_collector
 from lxdnode.node.members.peers import RAFT_PROTOCOL, dial
 from lxdnode.node.tls import keypair
 from lxdnode.node.tls.stream import TLSStream

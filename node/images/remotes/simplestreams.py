@@ -18,7 +18,6 @@ import trio
 from lxdnode.drivers import command
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError
-from lxdnode.node import budgets
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http import client as http_client
 from lxdnode.node.http.client import ConnectionOptions
@@ -34,6 +33,7 @@ from lxdnode.node.images.remotes.simplestreams_listing import (
     Listing,
     Message,
 )
+from lxdnode.node.machinery import budgets
 from lxdnode.node.records.images import Image, Remote
 
 _READER = "lxdnode.node.images.remotes.simplestreams_reader"

@@ -7,7 +7,7 @@ from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import STATE
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.intents import CHECKPOINTS, CheckpointIntent
-from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.machinery.local_state import log_recovery_errors
 from lxdnode.node.records.instances import INSTANCES, STOPPED, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage

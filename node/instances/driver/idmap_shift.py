@@ -24,8 +24,8 @@ from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.intents import SHIFTS
-from lxdnode.node.local_state import StateKind, log_recovery_errors
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.local_state import StateKind, log_recovery_errors
+from lxdnode.node.machinery.locks import Action
 from lxdnode.node.records.instances import INSTANCES, Expanded, expand
 from lxdnode.node.records.projects import split_qualified
 from lxdnode.node.records.storage import Volume, to_driver_volume

@@ -18,13 +18,13 @@ from lxdnode.node.instances.driver.run_state import Event
 from lxdnode.node.instances.fencing.lease import LeaseHolder, NoLease
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.running.status_writer import StatusWriter
-from lxdnode.node.locks import Action, Effect
+from lxdnode.node.machinery.locks import Action, Effect
+from lxdnode.node.machinery.work_queue import JobKind
 from lxdnode.node.records.instance_keys import START_PROTECTION
 from lxdnode.node.records.instances import INSTANCES, STOPPED, Expanded, expand, int_config
 from lxdnode.node.records.members import settings_of
 from lxdnode.node.records.offsite_backups import is_paused
 from lxdnode.node.state import Node
-from lxdnode.node.work_queue import JobKind
 
 logger = structlog.get_logger(__name__)
 _AUTOSTART = JobKind("start", INSTANCES.name)

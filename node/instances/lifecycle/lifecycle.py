@@ -47,7 +47,8 @@ from lxdnode.node.instances.volumes.source import (
     MigrationSource,
 )
 from lxdnode.node.instances.volumes.volume_layout import layout_of, root_size
-from lxdnode.node.locks import Action, Effect
+from lxdnode.node.machinery.locks import Action, Effect
+from lxdnode.node.machinery.work_queue import JobKind
 from lxdnode.node.members.db import check_not_evacuated
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
@@ -69,7 +70,6 @@ from lxdnode.node.records.trash import TRASH
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx
-from lxdnode.node.work_queue import JobKind
 
 logger = structlog.get_logger(__name__)
 _RECORD_USE = JobKind("record the use of the image of", INSTANCES.name)

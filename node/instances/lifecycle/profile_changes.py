@@ -19,13 +19,13 @@ from lxdnode.node.instances.lifecycle.held_allocations import HeldAllocations
 from lxdnode.node.instances.running import preflight
 from lxdnode.node.instances.running.runner import LiveUpdate, Runner
 from lxdnode.node.instances.volumes.root_volume import RootVolumes
-from lxdnode.node.local_state import StateKind
+from lxdnode.node.machinery.local_state import StateKind
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.records.instances import INSTANCES, Expanded, expand, local_instances, profile_users
 from lxdnode.node.records.profiles import PROFILES, Profile
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
-from lxdnode.node.trio_util import Sliced
 
 logger = structlog.get_logger(__name__)
 _APPLY_PATH, _APPLY_TIMEOUT = "/internal/containers/settle", 5.0

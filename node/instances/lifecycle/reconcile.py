@@ -9,7 +9,7 @@ import structlog
 from lxdnode.node.instances import name_reservations
 from lxdnode.node.instances.intents import MOVES
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.locks import Action
 from lxdnode.node.projects import trash
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.records.instances import INSTANCES, Instance

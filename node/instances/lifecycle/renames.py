@@ -18,7 +18,7 @@ from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.intents import VOLUMES, check_name_unused
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes.root_volume import RootVolumes
-from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.machinery.local_state import log_recovery_errors
 from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, Expanded, expand
 from lxdnode.node.records.projects import qualify
 from lxdnode.node.state import Node

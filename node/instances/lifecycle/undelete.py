@@ -14,7 +14,7 @@ from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.config import validation
 from lxdnode.node.instances.intents import check_name_unused
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.locks import Action
 from lxdnode.node.members.db import name_of
 from lxdnode.node.projects import restrictions, trash
 from lxdnode.node.records.instances import KIND, READY_KEY, SNAPSHOTS, STATUS, Devices, Status, apply_profiles, expand

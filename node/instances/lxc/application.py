@@ -37,7 +37,7 @@ from lxdnode.node.instances.driver.attached_devices import AttachedDevice
 from lxdnode.node.instances.driver.instance import ExecSpec, MainProcess
 from lxdnode.node.instances.lxc.handle import ContainerHandle, ContainerPaths
 from lxdnode.node.instances.lxc.start_settings import environment
-from lxdnode.node.locks import Locks
+from lxdnode.node.machinery.locks import Locks
 from lxdnode.node.networks import used_by
 from lxdnode.node.records.instances import Expanded
 from lxdnode.node.records.networks import NETWORKS, find_bridge, ports_of

@@ -14,8 +14,8 @@ from lxdnode.drivers.linux.process import Process
 from lxdnode.drivers.linux.procfs import idmap_of
 from lxdnode.drivers.linux.terminal import open_terminal, resize
 from lxdnode.drivers.lxc import attach
-from lxdnode.node.budgets import current_account
 from lxdnode.node.instances.driver.instance import Command, ExecSpec
+from lxdnode.node.machinery.budgets import current_account
 
 Descriptors = tuple[int, int, int]
 """Descriptors for stdin, stdout and stderr."""

@@ -13,7 +13,7 @@ from lxdnode.drivers.device_parts import Access
 from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from lxdnode.drivers.linux.inotify import DirectoryWatch
 from lxdnode.node.instances.lxc.handle import ContainerHandle
-from lxdnode.node.trio_util import run_until
+from lxdnode.node.machinery.trio_util import run_until
 
 
 class DeviceNodeWatcher:

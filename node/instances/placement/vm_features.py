@@ -5,12 +5,12 @@ from functools import partial
 
 from lxdnode.drivers.qemu import features
 from lxdnode.node.instances.placement.placement import lacks_hypervisor
+from lxdnode.node.machinery.tasks import Task
 from lxdnode.node.members.db import find_member, members
 from lxdnode.node.records.members import MEMBERS, VM_FEATURES, Member, VmFeatures, is_witness
 from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
-from lxdnode.node.tasks import Task
 
 
 def task(node: Node) -> Task:

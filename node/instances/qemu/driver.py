@@ -36,10 +36,10 @@ from lxdnode.node.instances.qemu.checkpoints import Checkpoints
 from lxdnode.node.instances.qemu.devices import VmDevices
 from lxdnode.node.instances.qemu.guest.guest import Guest
 from lxdnode.node.instances.qemu.handle import VmHandle, VmPaths
+from lxdnode.node.machinery.work_queue import JobKind
 from lxdnode.node.records.instances import INSTANCES, Expanded
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.work_queue import JobKind
 
 logger = structlog.get_logger(__name__)
 _SERVE = JobKind("serve the agent of", INSTANCES.name)

@@ -14,10 +14,10 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.qemu import hardware
 from lxdnode.node.instances.driver.handle import FailedWrite
 from lxdnode.node.instances.qemu.handle import VmHandle
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.locks import Action
+from lxdnode.node.machinery.work_queue import JobKind
 from lxdnode.node.records.instances import FROZEN, INSTANCES, expand
 from lxdnode.node.state import Node
-from lxdnode.node.work_queue import JobKind
 
 logger = structlog.get_logger(__name__)
 _RESUME = JobKind("resume the writes of", INSTANCES.name)

@@ -27,12 +27,12 @@ from lxdnode.node.instances.running.exit_policy import (
 )
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.locks import Action
+from lxdnode.node.machinery.work_queue import JobKind
 from lxdnode.node.records.instance_keys import FAILOVER
 from lxdnode.node.records.instances import FAILURES, INSTANCES, STATUS, STOPPED, Failure, Status, expand, expanded_value
 from lxdnode.node.records.members import settings_of
 from lxdnode.node.state import Node
-from lxdnode.node.work_queue import JobKind
 
 logger = structlog.get_logger(__name__)
 _RESTART = JobKind("restart", INSTANCES.name)

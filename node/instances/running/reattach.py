@@ -17,7 +17,7 @@ from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.driver.interface import Drivers
 from lxdnode.node.instances.running.status_writer import StatusWriter
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.locks import Action
 from lxdnode.node.records.instances import FROZEN, INSTANCES, Expanded, expand, find_qualified
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View

@@ -46,13 +46,13 @@ from lxdnode.node.instances.logs import LogBudget
 from lxdnode.node.instances.running.address_conflicts import AddressGuard
 from lxdnode.node.instances.running.reattach import Reattacher
 from lxdnode.node.instances.running.status_writer import StatusWriter
+from lxdnode.node.machinery.work_queue import JobKind, WorkQueue
 from lxdnode.node.members.db import find_member
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.records.instances import FROZEN, HEALTH, INSTANCES, RUNNING, STOPPED, Expanded, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx
-from lxdnode.node.work_queue import JobKind, WorkQueue
 
 logger = structlog.get_logger(__name__)
 _UPDATE = JobKind("update", INSTANCES.name)

@@ -19,11 +19,11 @@ from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.config import volatile
 from lxdnode.node.instances.driver.handle import InstancePaths
-from lxdnode.node.local_state import StateKind
+from lxdnode.node.machinery.local_state import StateKind
+from lxdnode.node.machinery.work_queue import JobKind
 from lxdnode.node.records.instances import FAILURES, INSTANCES, READY_KEY, STOPPED, Expanded, Failure, expand
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
-from lxdnode.node.work_queue import JobKind
 
 T = TypeVar("T")
 logger = structlog.get_logger(__name__)

@@ -17,7 +17,6 @@ import trio
 
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.linux.bulk_pipes import BULK_SIZE
-from lxdnode.node.budgets import LOGS, current_account
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http.operation_websockets import (
     CHUNK,
@@ -31,6 +30,7 @@ from lxdnode.node.http.operation_websockets import (
 )
 from lxdnode.node.instances.driver.instance import Command, CommandStream, ExecSpec, Streams
 from lxdnode.node.instances.running.runner import Runner
+from lxdnode.node.machinery.budgets import LOGS, current_account
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.records.instances import Expanded
 from lxdnode.node.records.projects import with_project

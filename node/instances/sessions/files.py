@@ -20,11 +20,11 @@ from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.running.runner import Runner
-from lxdnode.node.locks import Effect
+from lxdnode.node.machinery.locks import Effect
+from lxdnode.node.machinery.trio_util import run_until
+from lxdnode.node.machinery.work_queue import JobKind, WorkQueue
 from lxdnode.node.records.instances import INSTANCES, Expanded, expand
 from lxdnode.node.state import Node
-from lxdnode.node.trio_util import run_until
-from lxdnode.node.work_queue import JobKind, WorkQueue
 
 _RELEASE_FILE = JobKind("release an open file of", INSTANCES.name)
 MAX_SFTP_SESSIONS = 64

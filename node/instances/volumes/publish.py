@@ -26,7 +26,7 @@ from lxdnode.node.images.images import Images, UploadOptions
 from lxdnode.node.instances import db, snapshot_db
 from lxdnode.node.instances.config.image_requirements import PREFIX
 from lxdnode.node.instances.intents import readable
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.locks import Action
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.records.instances import STOPPED, Expanded, expand
 from lxdnode.node.state import Node

@@ -9,7 +9,7 @@ from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.storage.base import Driver, Volume
 from lxdnode.node.instances.volumes.volume_layout import root_quota, root_volume
-from lxdnode.node.local_state import log_recovery_errors
+from lxdnode.node.machinery.local_state import log_recovery_errors
 from lxdnode.node.records.instances import INSTANCES, expand
 from lxdnode.node.records.storage import POOLS, VOLUMES, to_driver_volume
 from lxdnode.node.state import Node

@@ -27,8 +27,8 @@ from lxdnode.node.instances.volumes import source
 from lxdnode.node.instances.volumes.backup_paths import remove as remove_backups
 from lxdnode.node.instances.volumes.source import InstanceSource
 from lxdnode.node.instances.volumes.volume_layout import layout_of, root_size, root_volume
-from lxdnode.node.local_state import log_recovery_errors
-from lxdnode.node.locks import Action
+from lxdnode.node.machinery.local_state import log_recovery_errors
+from lxdnode.node.machinery.locks import Action
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.projects import restrictions, trash
 from lxdnode.node.records.instances import BACKUPS, INSTANCES, SNAPSHOTS, Expanded, Instance, Snapshot, expand

@@ -2,12 +2,12 @@
 
 from ipaddress import ip_address
 
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.networks import port_addresses
 from lxdnode.node.records.external_addresses import LoadBalancer, Service, holding_of
 from lxdnode.node.records.healthcheck_keys import check_of
 from lxdnode.node.records.instances import HEALTH, HEALTHY, INSTANCES, RUNNING, STATUS, expand
 from lxdnode.node.store.tables import View
-from lxdnode.node.trio_util import Sliced
 
 ONLINE = "online"
 OFFLINE = "offline"

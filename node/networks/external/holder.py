@@ -16,6 +16,8 @@ from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.drivers.network.external.announcement import Links
 from lxdnode.drivers.network.external.probe import Endpoint
 from lxdnode.drivers.network.netlink_monitor import watch_links
+from lxdnode.node.machinery.tasks import STEP, Subject
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members.db import find_member
 from lxdnode.node.networks.external import backend_health, db, moves
 from lxdnode.node.networks.external.decision import Situation, decide
@@ -40,8 +42,6 @@ from lxdnode.node.records.offsite_backups import is_paused
 from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View, in_batches
-from lxdnode.node.tasks import STEP, Subject
-from lxdnode.node.trio_util import Sliced
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)

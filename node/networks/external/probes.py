@@ -18,10 +18,10 @@ from lxdnode.drivers.network.external.announcement import Links
 from lxdnode.drivers.network.external.gateway import Gateway
 from lxdnode.drivers.network.overlay import probe
 from lxdnode.drivers.network.overlay.namespace import Namespace
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.networks.external.backend_health import backend_members
 from lxdnode.node.records.external_addresses import Reach, holding_of, services
 from lxdnode.node.store.tables import View
-from lxdnode.node.trio_util import Sliced
 
 _TIMEOUT = 1.0
 """Seconds for which a probe is repeated in one round."""

@@ -2,10 +2,10 @@
 
 import trio
 
+from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.networks.external.status import Candidates, Problem
 from lxdnode.node.records.external_addresses import services
 from lxdnode.node.state import Node
-from lxdnode.node.trio_util import Sliced
 
 _OUTAGE_AFTER = 5.0
 """Seconds. The members notice the same event up to two rounds of probes apart, and disagree meanwhile."""

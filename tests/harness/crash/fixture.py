@@ -43,7 +43,7 @@ FILES = (
     "node/images/images.py",
     "node/instances/volumes/publish.py",
     "node/cluster_resources/reconciler.py",
-    "node/local_state.py",
+    "node/machinery/local_state.py",
     "node/storage/pools.py",
     "node/storage/transfer.py",
     "node/storage/instance_snapshots.py",

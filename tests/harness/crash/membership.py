@@ -43,7 +43,7 @@ FILES = (
     "node/cluster/voters.py",
     "node/cluster_resources/reconciler.py",
     "node/cluster_resources/db.py",
-    "node/local_state.py",
+    "node/machinery/local_state.py",
     "node/cluster/bootstrap.py",
     "node/tls/keypair.py",
     "node/networks/manager.py",

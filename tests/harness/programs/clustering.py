@@ -19,7 +19,7 @@ from lxdnode.drivers.linux import cgroup
 from lxdnode.drivers.linux.fsync import sync_directory
 from lxdnode.drivers.lxc.forkserver import client
 from lxdnode.drivers.storage.dir.driver import Dir
-from lxdnode.node import daemon, local_state
+from lxdnode.node import daemon
 from lxdnode.node.cluster import join, remove_member
 from lxdnode.node.cluster.membership import Membership
 from lxdnode.node.cluster.raft_supervisor import RaftSession
@@ -27,6 +27,7 @@ from lxdnode.node.cluster.resource_hooks import ResourceManagers
 from lxdnode.node.cluster_resources import reconciler
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.instances.config import image_requirements
+from lxdnode.node.machinery import local_state
 from lxdnode.node.members import db as member_db
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.records.networks import Network

@@ -21,7 +21,6 @@ from lxdnode.drivers.storage import archive
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.btrfs import streams
 from lxdnode.drivers.storage.dir.driver import Dir
-from lxdnode.node import garbage_collector
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.exports.manager import Backups
 from lxdnode.node.failover.handover import Releases
@@ -36,6 +35,8 @@ from lxdnode.node.instances.running import preflight, status_writer
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.running.status_writer import StatusReport, StatusWriter
 from lxdnode.node.instances.volumes.root_volume import RootVolumes
+from lxdnode.node.machinery import garbage_collector
+from lxdnode.node.machinery.sagas import Sagas
 from lxdnode.node.moves.source import MoveSource
 from lxdnode.node.moves.target import MoveTarget
 from lxdnode.node.networks.repairs import NetworkRepairer
@@ -44,7 +45,6 @@ from lxdnode.node.projects import trash
 from lxdnode.node.reconcile import schedules
 from lxdnode.node.records.instances import STOPPED, expand
 from lxdnode.node.records.storage import Pool
-from lxdnode.node.sagas import Sagas
 from lxdnode.node.snapshots import scheduler
 from lxdnode.node.state import Node
 from lxdnode.node.storage.instance_snapshots import SnapshotVolumes

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 
-from lxdnode.node import budgets, garbage_collector, tasks
+from lxdnode.node.machinery import budgets, garbage_collector, tasks
 from lxdnode.raft import node
 from lxdnode.raft.fsm import dedup, state, watch
 from lxdnode.raft.storage.compaction import Limits

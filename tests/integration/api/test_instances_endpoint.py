@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from lxdnode.node.trio_util import SLICE_SIZE
+from lxdnode.node.machinery.trio_util import SLICE_SIZE
 from tests.harness.containers import ContainerFactory
 from tests.harness.daemons import ApiError, Cluster, Daemon, UnixConnection
 from tests.harness.projects import create, lxc, temporary_project

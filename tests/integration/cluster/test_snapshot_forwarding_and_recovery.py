@@ -10,7 +10,7 @@ import trio
 
 from lxdnode.drivers.linux.idmap import Entry, encode
 from lxdnode.node.instances.intents import SHIFTS, SNAPSHOTS, SnapshotIntent
-from lxdnode.node.local_state import LocalState
+from lxdnode.node.machinery.local_state import LocalState
 from lxdnode.node.records import instances as records
 from lxdnode.node.storage.volume_snapshots import ShiftIntent
 from lxdnode.node.store.tables import View

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from lxdnode.node.instances.intents import MOVES, SHIFTS, VOLUMES, MoveIntent, VolumeIntent
-from lxdnode.node.local_state import LocalState
+from lxdnode.node.machinery.local_state import LocalState
 from lxdnode.node.records import storage as records
 from lxdnode.node.records.instances import INSTANCES
 from lxdnode.node.storage.volume_snapshots import ShiftIntent

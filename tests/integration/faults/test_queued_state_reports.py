@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from lxdnode.node.instances.running.status_writer import UNREPORTED, StatusReport
-from lxdnode.node.local_state import LocalState
+from lxdnode.node.machinery.local_state import LocalState
 from lxdnode.node.records.instances import INSTANCES, STOPPED
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery

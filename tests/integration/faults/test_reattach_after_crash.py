@@ -16,7 +16,7 @@ import trio
 
 from lxdnode.drivers.linux.cgroup import Setting
 from lxdnode.node.images.images import ImageIntent
-from lxdnode.node.local_state import LocalState, StateKind
+from lxdnode.node.machinery.local_state import LocalState, StateKind
 from lxdnode.node.records.instances import INSTANCES
 from lxdnode.node.storage.volume_snapshots import ShiftIntent
 from lxdnode.node.store.tables import View

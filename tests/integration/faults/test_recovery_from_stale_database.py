@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from lxdnode.node.instances.intents import VOLUMES, VolumeIntent
-from lxdnode.node.local_state import LocalState
+from lxdnode.node.machinery.local_state import LocalState
 from tests.harness.crash.paused_steps import at, follower, make, mark
 from tests.harness.crash.stale_database import URL, create, start, unpersisted
 from tests.harness.daemons import Cluster, Daemon

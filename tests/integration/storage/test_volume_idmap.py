@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from lxdnode.node.local_state import LocalState, StateKind
+from lxdnode.node.machinery.local_state import LocalState, StateKind
 from lxdnode.node.records.storage import KIND, VOLUMES
 from lxdnode.node.storage.volume_snapshots import ShiftIntent
 from lxdnode.node.store.tables import View

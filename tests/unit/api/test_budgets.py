@@ -16,12 +16,12 @@ from lxdnode.api import responses
 from lxdnode.api.forward import forward
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
-from lxdnode.node import budgets
 from lxdnode.node.auth.entitlements import operator_of
 from lxdnode.node.auth.identity import Caller, Identity, Peer
 from lxdnode.node.certificates import db as certificate_db
 from lxdnode.node.errors import OverBudget
 from lxdnode.node.http.operation_websockets import CONTROL, OperationWebsockets
+from lxdnode.node.machinery import budgets
 from lxdnode.node.operations.events import Events
 from lxdnode.node.store.tables import Tx
 from lxdnode.node.tls.keypair import generate

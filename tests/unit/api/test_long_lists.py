@@ -10,7 +10,7 @@ from quart.wrappers import Response
 
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import mark_stale, sync, sync_list
-from lxdnode.node.trio_util import SLICE_SIZE
+from lxdnode.node.machinery.trio_util import SLICE_SIZE
 from tests.harness.inprocess_api import route, routes_of, single_member
 
 

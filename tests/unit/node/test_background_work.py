@@ -12,7 +12,9 @@ import trio.testing
 
 from lxdnode.node.errors import NodeError, NotFound, Superseded
 from lxdnode.node.instances.running import runner
-from lxdnode.node.locks import Locks
+from lxdnode.node.machinery.locks import Locks
+from lxdnode.node.machinery.tasks import TaskRunner
+from lxdnode.node.machinery.work_queue import WorkQueue
 from lxdnode.node.offsite_backups import catalog
 from lxdnode.node.operations import turns
 from lxdnode.node.reconcile.schedules import Job, JobScheduler
@@ -22,8 +24,6 @@ from lxdnode.node.records.storage import Volume, VolumeSnapshot
 from lxdnode.node.snapshots import scheduler
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.volume_scheduler import VolumeScheduler
-from lxdnode.node.tasks import TaskRunner
-from lxdnode.node.work_queue import WorkQueue
 
 
 async def test_host_is_watched_again_after_an_error(

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from lxdnode.node.exports.manager import Backups
-from lxdnode.node.local_state import LocalState
+from lxdnode.node.machinery.local_state import LocalState
 from lxdnode.node.store.tables import View
 from lxdnode.raft.fsm.state import State
 

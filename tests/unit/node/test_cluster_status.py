@@ -14,12 +14,12 @@ from lxdnode.node.diagnostics.findings import Context, Finding, Report
 from lxdnode.node.diagnostics.status import merge
 from lxdnode.node.diagnostics.warnings import Warnings
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.machinery.tasks import Subject, TaskRunner
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.records.instances import INSTANCES, RUNNING, STOPPED
 from lxdnode.node.records.profiles import Profile
 from lxdnode.node.records.storage import KIND, POOLS, Pool
 from lxdnode.node.store.tables import Tx
-from lxdnode.node.tasks import Subject, TaskRunner
 from lxdnode.raft.fsm.state import State
 
 

@@ -6,8 +6,8 @@ import trio.testing
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.instances.running.runner import LiveUpdateQueue
-from lxdnode.node.tasks import TaskRunner
-from lxdnode.node.work_queue import WorkQueue
+from lxdnode.node.machinery.tasks import TaskRunner
+from lxdnode.node.machinery.work_queue import WorkQueue
 from tests.harness.daemons import scaled_timeout
 
 

@@ -9,8 +9,8 @@ import trio
 
 from lxdnode.node.instances.intents import MOVES, MoveIntent
 from lxdnode.node.instances.lifecycle.reconcile import InstanceReconciler
-from lxdnode.node.local_state import LocalState
-from lxdnode.node.locks import Locks
+from lxdnode.node.machinery.local_state import LocalState
+from lxdnode.node.machinery.locks import Locks
 from lxdnode.node.records.instances import INSTANCES, KIND, Instance
 from lxdnode.node.store.tables import Tx
 from tests.harness.fakes.db import FakeDatabase

@@ -10,8 +10,10 @@ from lxdnode.drivers.linux.idmap import Range
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.driver.handle import InstancePaths
 from lxdnode.node.instances.running.status_writer import StatusReport, StatusWriter
-from lxdnode.node.local_state import LocalState
-from lxdnode.node.locks import Locks
+from lxdnode.node.machinery.local_state import LocalState
+from lxdnode.node.machinery.locks import Locks
+from lxdnode.node.machinery.tasks import TaskRunner
+from lxdnode.node.machinery.work_queue import WorkQueue
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.records.instances import RUNNING, STOPPED, expand
 from lxdnode.node.records.profiles import Profile
@@ -20,8 +22,6 @@ from lxdnode.node.records.storage import KIND, POOLS, Pool
 from lxdnode.node.store.applied_index import WatermarkWriter
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import Tx
-from lxdnode.node.tasks import TaskRunner
-from lxdnode.node.work_queue import WorkQueue
 from tests.harness.raft.cluster import Cluster, within
 
 ROOT = {"root": {"type": "disk", "path": "/", "pool": "default"}}

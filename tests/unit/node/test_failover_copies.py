@@ -15,7 +15,7 @@ from lxdnode.node.errors import Superseded
 from lxdnode.node.failover import copies, db, diverged
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.locks import Locks
+from lxdnode.node.machinery.locks import Locks
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.records.failover import (
     DIVERGENCES,

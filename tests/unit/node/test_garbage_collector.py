@@ -6,7 +6,7 @@ from pathlib import Path
 import trio
 import trio.testing
 
-from lxdnode.node.garbage_collector import release_free_memory
+from lxdnode.node.machinery.garbage_collector import release_free_memory
 
 _BLOCK = 100_000  # Below glibc's mmap threshold.
 

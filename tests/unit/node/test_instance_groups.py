@@ -14,7 +14,7 @@ from lxdnode.node.failover.replication import ReplicaRequest, Replication
 from lxdnode.node.failover.standby import Standby
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import failover_policy, groups
-from lxdnode.node.locks import Locks
+from lxdnode.node.machinery.locks import Locks
 from lxdnode.node.moves import volumes
 from lxdnode.node.records.failover import (
     DIVERGED,

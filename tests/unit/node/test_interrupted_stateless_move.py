@@ -16,14 +16,14 @@ from lxdnode.node.evacuation.manager import Evacuations, Job
 from lxdnode.node.evacuation.steps import EvacuationSteps
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.running.status_writer import StatusReport
-from lxdnode.node.locks import Locks
+from lxdnode.node.machinery.locks import Locks
+from lxdnode.node.machinery.tasks import TaskRunner
+from lxdnode.node.machinery.work_queue import WorkQueue
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.records.instances import INSTANCES, STOPPED, expand
 from lxdnode.node.records.profiles import Profile
 from lxdnode.node.records.storage import KIND, POOLS, Pool
 from lxdnode.node.store.tables import Tx
-from lxdnode.node.tasks import TaskRunner
-from lxdnode.node.work_queue import WorkQueue
 from lxdnode.raft.fsm.state import State
 from lxdnode.raft.fsm.watch import Watch
 

@@ -13,12 +13,12 @@ import trio
 
 from lxdnode.drivers.storage import rsync
 from lxdnode.node.errors import NodeError
+from lxdnode.node.machinery.trio_util import unwrap_exception_groups
 from lxdnode.node.migration_protocol import session
 from lxdnode.node.migration_protocol.fs_channel import FilesystemChannel
 from lxdnode.node.migration_protocol.messages import LIVE, STATELESS, Header
 from lxdnode.node.migration_protocol.session import Sink, VolumeToSend, send
 from lxdnode.node.moves import live_sync
-from lxdnode.node.trio_util import unwrap_exception_groups
 from tests.harness.fakes.websocket_pair import websocket_pair
 from tests.harness.workloads.mmap_writer import mapped
 

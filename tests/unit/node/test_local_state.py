@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 
-from lxdnode.node.local_state import LocalState, StateKind
+from lxdnode.node.machinery.local_state import LocalState, StateKind
 
 
 class _Note(msgspec.Struct):

@@ -8,7 +8,7 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from lxdnode.node.locks import Action, Effect, Locks, lock_order
+from lxdnode.node.machinery.locks import Action, Effect, Locks, lock_order
 
 
 async def begin(nursery: trio.Nursery, locks: Locks, ids: Sequence[str], action: Action) -> trio.CancelScope:

@@ -2,7 +2,7 @@
 
 import structlog
 
-from lxdnode.node import logging
+from lxdnode.node.machinery import logging
 
 
 def test_logging_to_full_disk_does_not_raise() -> None:

@@ -18,11 +18,12 @@ from msgspec.structs import replace
 
 from lxdnode.api.instance_json import InstanceJsonCache, LiveState, render_instance
 from lxdnode.api.responses import sync_list
-from lxdnode.node import trio_util
 from lxdnode.node.auth.grants import ADMIN
 from lxdnode.node.exports.recovery_writer import RecoveryWriter
 from lxdnode.node.instances.config import cloud_init
 from lxdnode.node.instances.placement import placement
+from lxdnode.node.machinery import trio_util
+from lxdnode.node.machinery.trio_util import SLICE_SIZE
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.networks.static_leases import StaticLeases
 from lxdnode.node.offsite_backups.coverage import Coverages
@@ -49,7 +50,6 @@ from lxdnode.node.records.storage import POOLS, Pool
 from lxdnode.node.snapshots.scheduler import Scheduler
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import R, Table, Tx
-from lxdnode.node.trio_util import SLICE_SIZE
 from lxdnode.raft.node import RaftNode
 from tests.harness.raft.cluster import change
 from tests.harness.raft.transactions import member_put

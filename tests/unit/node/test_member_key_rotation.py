@@ -11,7 +11,7 @@ import trio
 
 from lxdnode.node.daemon import _Daemon
 from lxdnode.node.errors import Unavailable
-from lxdnode.node.locks import Locks
+from lxdnode.node.machinery.locks import Locks
 from lxdnode.node.members import db as member_db
 from lxdnode.node.operations.events import Events
 from lxdnode.node.records.members import MEMBERS, Member

@@ -10,8 +10,8 @@ import trio
 
 from lxdnode.node.cluster import remove_member, voters
 from lxdnode.node.errors import Unavailable
-from lxdnode.node.local_state import LocalState
-from lxdnode.node.locks import Locks
+from lxdnode.node.machinery.local_state import LocalState
+from lxdnode.node.machinery.locks import Locks
 from lxdnode.node.members import db as member_db
 from lxdnode.node.records.members import MEMBERS, Member
 from lxdnode.node.records.schema import SCHEMA

@@ -8,8 +8,8 @@ from unittest.mock import AsyncMock
 import trio
 
 from lxdnode.node.instances.intents import MOVES, MoveIntent
-from lxdnode.node.local_state import LocalState
-from lxdnode.node.locks import Locks
+from lxdnode.node.machinery.local_state import LocalState
+from lxdnode.node.machinery.locks import Locks
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.moves.recovery import MoveRecovery
 from lxdnode.node.records.instances import INSTANCES, Instance

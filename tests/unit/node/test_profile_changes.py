@@ -8,8 +8,8 @@ from unittest.mock import AsyncMock
 import trio
 
 from lxdnode.node.instances.lifecycle.profile_changes import _SIZES, ProfileChanges
-from lxdnode.node.local_state import LocalState
-from lxdnode.node.locks import Locks
+from lxdnode.node.machinery.local_state import LocalState
+from lxdnode.node.machinery.locks import Locks
 from lxdnode.node.records.profiles import PROFILES, Profile
 from lxdnode.node.records.schema import SCHEMA
 from lxdnode.node.store.store import Store

@@ -17,10 +17,10 @@ from lxdnode.node.cluster.resync import (
     load_membership,
     save_membership,
 )
-from lxdnode.node.local_state import LocalState
+from lxdnode.node.machinery.local_state import LocalState
+from lxdnode.node.machinery.tasks import Task, TaskRunner
 from lxdnode.node.records.members import CLUSTER, CLUSTERS, MEMBERS, Cluster, Member
 from lxdnode.node.store.tables import Tx
-from lxdnode.node.tasks import Task, TaskRunner
 from lxdnode.node.tls import keypair
 from lxdnode.raft.fsm.state import State, apply
 from lxdnode.raft.fsm.watch import Watch

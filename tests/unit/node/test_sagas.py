@@ -8,9 +8,9 @@ import trio
 import trio.testing
 
 from lxdnode.node.errors import NodeError, Unavailable
-from lxdnode.node.local_state import LocalState, StateKind
-from lxdnode.node.locks import Action, Locks
-from lxdnode.node.sagas import Abandoned, NotUndone, Progress, Saga, Sagas
+from lxdnode.node.machinery.local_state import LocalState, StateKind
+from lxdnode.node.machinery.locks import Action, Locks
+from lxdnode.node.machinery.sagas import Abandoned, NotUndone, Progress, Saga, Sagas
 
 
 class _Intent(msgspec.Struct):

@@ -11,7 +11,7 @@ import trio.testing
 
 from lxdnode.drivers.storage.ceph.driver import Ceph
 from lxdnode.node.errors import NodeError, Unavailable
-from lxdnode.node.locks import Locks
+from lxdnode.node.machinery.locks import Locks
 from lxdnode.node.records.schema import SCHEMA
 from lxdnode.node.records.storage import KIND, Pool
 from lxdnode.node.storage import pools_db, volumes_db

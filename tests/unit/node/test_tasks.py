@@ -7,7 +7,7 @@ from unittest.mock import patch
 import trio
 
 from lxdnode.node.errors import Unavailable
-from lxdnode.node.tasks import STEP, Task, TaskRunner
+from lxdnode.node.machinery.tasks import STEP, Task, TaskRunner
 from lxdnode.raft.fsm.watch import Change, Watch
 
 NO_RAFT: Any = None
@@ -53,7 +53,7 @@ async def test_lost_quorum_is_retried_but_is_no_failure(nursery: trio.Nursery, a
 
 async def test_lost_quorum_is_logged_rarely(nursery: trio.Nursery, autojump_clock: trio.abc.Clock) -> None:
     step = Step(*[Unavailable("no quorum")] * 400)
-    with patch("lxdnode.node.tasks.logger") as logger:
+    with patch("lxdnode.node.machinery.tasks.logger") as logger:
         nursery.start_soon(TaskRunner().run, NO_RAFT, [Task("task", step)])
         await trio.sleep(500)
     assert (len(step.times), logger.info.call_count) == (401, 2)

@@ -8,7 +8,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from lxdnode.drivers.cpu_work import Origin, origin
 from lxdnode.node.errors import OverBudget
-from lxdnode.node.locks import Action, Locks
+from lxdnode.node.machinery.locks import Action, Locks
 from lxdnode.node.operations.operations import CANCELLED, WAITING, Operation, Operations
 from lxdnode.node.operations.turns import (
     OPERATIONS,

@@ -18,8 +18,8 @@ from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.ceph.driver import Ceph
 from lxdnode.node.errors import NodeError, Unavailable
-from lxdnode.node.local_state import LocalState
-from lxdnode.node.locks import Action, Locks
+from lxdnode.node.machinery.local_state import LocalState
+from lxdnode.node.machinery.locks import Action, Locks
 from lxdnode.node.records.schema import SCHEMA
 from lxdnode.node.records.storage import KIND, POOLS, VOLUMES, Pool, Volume
 from lxdnode.node.storage import transfer, volumes_db

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from lxdnode.drivers.cpu_work import Origin, origin
-from lxdnode.node import watchdog
+from lxdnode.node.machinery import watchdog
 
 
 async def test_stall_is_logged_once_with_the_blocking_call(monkeypatch: pytest.MonkeyPatch) -> None:

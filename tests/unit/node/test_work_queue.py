@@ -5,8 +5,8 @@ from contextvars import ContextVar
 import trio
 
 from lxdnode.node.errors import Unavailable
-from lxdnode.node.tasks import TaskRunner, Wakeup
-from lxdnode.node.work_queue import JobKind, WorkQueue
+from lxdnode.node.machinery.tasks import TaskRunner, Wakeup
+from lxdnode.node.machinery.work_queue import JobKind, WorkQueue
 
 REPAIR = JobKind("repair", "things")
 

@@ -23,10 +23,10 @@ from lxdnode.node.instances.addresses.maas.devices import (
     sync_device,
 )
 from lxdnode.node.instances.config import volatile
+from lxdnode.node.machinery.work_queue import JobKind
 from lxdnode.node.records.instances import INSTANCES, Expanded, expand, find_qualified
 from lxdnode.node.records.offsite_backups import is_paused
 from lxdnode.node.state import Node
-from lxdnode.node.work_queue import JobKind
 
 logger = structlog.get_logger(__name__)
 _KEYS = {"maas.subnet.ipv4": "ipv4.address", "maas.subnet.ipv6": "ipv6.address"}

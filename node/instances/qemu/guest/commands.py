@@ -16,7 +16,7 @@ from lxdnode.node.http import websocket_client
 from lxdnode.node.http.operation_websockets import CONTROL, END
 from lxdnode.node.instances.driver.instance import Command, ExecSpec
 from lxdnode.node.instances.qemu.guest.agent import MAX_ERROR_LENGTH, TIMEOUT, Agent, exchange, metadata, time_limit
-from lxdnode.node.trio_util import unwrap_exception_groups
+from lxdnode.node.machinery.trio_util import unwrap_exception_groups
 
 _MAX_MESSAGE_BYTES = 1 << 20
 _MAX_CONTROL_MESSAGES = 64

@@ -10,7 +10,7 @@ from typing import TextIO, cast
 import structlog
 from structlog.typing import Processor
 
-from lxdnode.node import systemd
+from lxdnode.node.machinery import systemd
 
 _SECRET = re.compile(r"(?<=[?&]secret=)\w+")
 """Matches a token secret in a logged URL. After a failed request, the token is still valid."""

@@ -14,9 +14,9 @@ import structlog
 import trio
 
 from lxdnode.node.errors import NodeError, error_message, first_exception
-from lxdnode.node.local_state import LocalState, N, StateKind, log_recovery_errors
-from lxdnode.node.locks import Action, Locks
-from lxdnode.node.tasks import Task
+from lxdnode.node.machinery.local_state import LocalState, N, StateKind, log_recovery_errors
+from lxdnode.node.machinery.locks import Action, Locks
+from lxdnode.node.machinery.tasks import Task
 
 logger = structlog.get_logger(__name__)
 Objects = tuple[Collection[str], Collection[str]]

@@ -16,7 +16,7 @@ import structlog
 import trio
 
 from lxdnode.node.errors import Unavailable, error_message, first_exception, is_internal_error
-from lxdnode.node.tasks import Subject, TaskRunner
+from lxdnode.node.machinery.tasks import Subject, TaskRunner
 
 logger = structlog.get_logger(__name__)
 
