@@ -4,7 +4,7 @@ from functools import partial
 
 import trio
 
-from lxdnode.node.cluster import health, resync, upgrade, voters
+from lxdnode.node.cluster_admin import health, resync, upgrade, voters
 from lxdnode.node.diagnostics import instance_checks
 from lxdnode.node.failover import monitor as failover_monitor
 from lxdnode.node.instances import logs

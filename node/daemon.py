@@ -33,13 +33,13 @@ from lxdnode.node.auth.groups import drop_orphaned_permissions
 from lxdnode.node.auth.password_logins import PasswordLogins
 from lxdnode.node.background import background_tasks
 from lxdnode.node.certificates.tokens import revoke_of_suspended_accounts
-from lxdnode.node.cluster import resync, voters
-from lxdnode.node.cluster.leave import ClusterLeave
-from lxdnode.node.cluster.membership import Membership
-from lxdnode.node.cluster.orphans import Orphans
-from lxdnode.node.cluster.raft_supervisor import RaftSupervisor
-from lxdnode.node.cluster.recovery import Recovery
-from lxdnode.node.cluster.resource_hooks import ResourceManagers
+from lxdnode.node.cluster_admin import resync, voters
+from lxdnode.node.cluster_admin.leave import ClusterLeave
+from lxdnode.node.cluster_admin.membership import Membership
+from lxdnode.node.cluster_admin.orphans import Orphans
+from lxdnode.node.cluster_admin.raft_supervisor import RaftSupervisor
+from lxdnode.node.cluster_admin.recovery import Recovery
+from lxdnode.node.cluster_admin.resource_hooks import ResourceManagers
 from lxdnode.node.diagnostics.findings import RunningDaemon
 from lxdnode.node.diagnostics.warnings import Warnings
 from lxdnode.node.errors import NodeError, Unavailable, first_exception

@@ -4,10 +4,10 @@ from dataclasses import dataclass
 
 from lxdnode.node.acme.renewal import Acme
 from lxdnode.node.auth.password_logins import PasswordLogins
-from lxdnode.node.cluster.leave import ClusterLeave
-from lxdnode.node.cluster.membership import Membership
-from lxdnode.node.cluster.orphans import Orphans
-from lxdnode.node.cluster.recovery import Recovery
+from lxdnode.node.cluster_admin.leave import ClusterLeave
+from lxdnode.node.cluster_admin.membership import Membership
+from lxdnode.node.cluster_admin.orphans import Orphans
+from lxdnode.node.cluster_admin.recovery import Recovery
 from lxdnode.node.diagnostics.warnings import Warnings
 from lxdnode.node.history.history import History
 from lxdnode.node.images.auto_update import ImageUpdater

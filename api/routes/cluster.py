@@ -30,8 +30,8 @@ from lxdnode.api.types.cluster import (
 from lxdnode.api.types.storage import Inodes, Resources, Space
 from lxdnode.drivers.storage.keys import expiry_time
 from lxdnode.node.certificates import tokens
-from lxdnode.node.cluster import member_settings
-from lxdnode.node.cluster.join import JoinRequest
+from lxdnode.node.cluster_admin import member_settings
+from lxdnode.node.cluster_admin.join import JoinRequest
 from lxdnode.node.errors import Invalid
 from lxdnode.node.http.operation_websockets import new_secret
 from lxdnode.node.members import db as member_db

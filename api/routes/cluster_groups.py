@@ -7,7 +7,7 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import created, empty, etag_of, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.cluster import ClusterGroup, ClusterGroupPost, ClusterGroupPut, ClusterGroupsPost
-from lxdnode.node.cluster import groups
+from lxdnode.node.cluster_admin import groups
 from lxdnode.node.errors import Invalid
 from lxdnode.node.store.tables import Tx, View
 

@@ -10,7 +10,7 @@ from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.auth.grants import Entitlement, instance_in
-from lxdnode.node.cluster import status
+from lxdnode.node.cluster_admin import status
 from lxdnode.node.errors import Invalid
 from lxdnode.node.operations.events import TYPES, Listener, encode, lifecycle
 from lxdnode.node.records.instances import INSTANCES

@@ -34,7 +34,7 @@ from lxdnode.drivers.images.architectures import canonical, number
 from lxdnode.drivers.instance_type import INSTANCE_TYPES
 from lxdnode.drivers.storage.snapshot_keys import is_never
 from lxdnode.node.auth.grants import Entitlement
-from lxdnode.node.cluster import groups as cluster_groups
+from lxdnode.node.cluster_admin import groups as cluster_groups
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
 from lxdnode.node.evacuation.manager import Job
 from lxdnode.node.evacuation.policy import LIVE_MIGRATE, announce_pause, live_obstacle, moves_saved_state, needs_restart

@@ -14,7 +14,7 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.storage.keys import PREALLOCATE
 from lxdnode.node.auth.trust import check_still_trusted, is_valid
 from lxdnode.node.certificates import tokens
-from lxdnode.node.cluster import status
+from lxdnode.node.cluster_admin import status
 from lxdnode.node.errors import Forbidden, NotFound, Unavailable
 from lxdnode.node.members.join_request import JoinPayload
 from lxdnode.node.records.certificates import JOIN_TOKENS

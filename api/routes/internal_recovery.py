@@ -9,7 +9,7 @@ from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import raw, sync
 from lxdnode.api.route import ApiBlueprint
-from lxdnode.node.cluster.recovery import Recovery
+from lxdnode.node.cluster_admin.recovery import Recovery
 
 blueprint = ApiBlueprint("internal_recovery", __name__)
 

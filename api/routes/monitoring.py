@@ -12,7 +12,7 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.auth.trust import metrics_projects
-from lxdnode.node.cluster.health import unready_reason
+from lxdnode.node.cluster_admin.health import unready_reason
 from lxdnode.node.metrics.exposition import CONTENT_TYPE, with_incus_names
 
 blueprint = ApiBlueprint("monitoring", __name__)

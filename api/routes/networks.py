@@ -26,12 +26,12 @@ from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.network import interfaces
 from lxdnode.node.auth.grants import Entitlement
-from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import Invalid, NotFound, not_found
 from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.networks import allocations, used_by
 from lxdnode.node.networks import db as network_db
 from lxdnode.node.projects import restrictions
+from lxdnode.node.reconcile import per_member_db
 from lxdnode.node.records.networks import NETWORKS, OVERLAY, find_network, network_project
 from lxdnode.node.records.networks import Network as Record
 from lxdnode.node.records.projects import (
@@ -358,8 +358,8 @@ def _managed(request: ApiRequest, view: View, record: Record, target: int | None
         used_by=request.caller.visible_urls(used),
         managed=True,
         project=record.project,
-        status=definition_db.status(record),
-        locations=definition_db.locations(record, view),
+        status=per_member_db.status(record),
+        locations=per_member_db.locations(record, view),
     )
 
 

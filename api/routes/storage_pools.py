@@ -11,11 +11,11 @@ from lxdnode.api.responses import created, empty, etag_of, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.storage import Inodes, Pool, PoolPut, PoolsPost, Resources, Space
 from lxdnode.drivers.storage.base import Volume as HostVolume
-from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import NotFound
 from lxdnode.node.failover import copies
 from lxdnode.node.machinery.trio_util import take_turn
 from lxdnode.node.projects import limits, restrictions, trash
+from lxdnode.node.reconcile import per_member_db
 from lxdnode.node.records.projects import find_project, profile_url
 from lxdnode.node.records.storage import POOLS, custom_volume_url
 from lxdnode.node.records.storage import Pool as Record
@@ -219,8 +219,8 @@ def _render(request: ApiRequest, view: View, id: str, record: Record, target: in
         name=record.name,
         driver=record.driver,
         used_by=request.caller.visible_urls(_used_by(view, id, record, target)),
-        status=definition_db.status(record),
-        locations=definition_db.locations(record, view),
+        status=per_member_db.status(record),
+        locations=per_member_db.locations(record, view),
     )
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 
-from lxdnode.node.cluster.health import skewed_clocks
+from lxdnode.node.cluster_admin.health import skewed_clocks
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.failover import status as failover_status
 from lxdnode.node.instances import failover_policy

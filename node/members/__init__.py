@@ -1,1 +1,4 @@
-"""Cluster members: their records, authentication and connections to each other."""
+"""Look up the members of the cluster, check whether they are online, and connect to them.
+
+Adding and removing members is the job of `node/cluster_admin/`.
+"""

@@ -13,7 +13,7 @@ from cryptography import x509
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.node.certificates import db as certificate_db
-from lxdnode.node.cluster.health import unready_reason
+from lxdnode.node.cluster_admin.health import unready_reason
 from lxdnode.node.diagnostics.warnings import Warnings
 from lxdnode.node.errors import NodeError
 from lxdnode.node.failover import status as failover_status

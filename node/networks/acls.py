@@ -8,9 +8,9 @@ import msgspec
 from lxdnode.drivers.config import hostname, split_list, without_empty
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.network import acl
-from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import Invalid, Unavailable
 from lxdnode.node.networks import used_by
+from lxdnode.node.reconcile import per_member_db
 from lxdnode.node.records.networks import ACLS, NETWORKS, NOUN, PORT_BACKLOG, Acl, Network, find_network_id, get_acl
 from lxdnode.node.records.projects import NETWORKS_FEATURE, check_has_feature
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
@@ -35,7 +35,7 @@ def replace(tx: Tx, record: Acl) -> list[str]:
     names = {nic.get("network") or nic.get("parent", "") for _url, nic in _nics(tx, old)}
     networks = sorted({*users(tx, old), *filter(None, (find_network_id(tx, name, old.project) for name in names))})
     for network in networks:
-        definition_db.request_reapply(NOUN, tx, network)
+        per_member_db.request_reapply(NOUN, tx, network)
     return networks
 
 

@@ -9,10 +9,10 @@ from lxdnode.drivers.config import InvalidKey, without_empty
 from lxdnode.drivers.network import keys
 from lxdnode.drivers.network.addresses import is_within
 from lxdnode.drivers.network.overlay import layout
-from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import AlreadyExists, Invalid, NotFound, error_context
 from lxdnode.node.members.db import hosts, is_clustered, members
 from lxdnode.node.networks import acls, forwards, port_addresses, used_by
+from lxdnode.node.reconcile import per_member_db
 from lxdnode.node.records.networks import KIND, NETWORKS, NOUN, OVERLAY, Network, find_network
 from lxdnode.node.records.projects import ALLOCATION_LOCKS, NETWORKS_FEATURE, check_has_feature
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Marker, Tx, View
@@ -40,7 +40,7 @@ def define(tx: Tx, network: Network, member: int, config: Mapping[str, str]) -> 
     _check_type(tx, network)
     if network.type == OVERLAY:
         raise Invalid("An overlay has no member-specific configuration: create it without --target")
-    definition_db.define(NOUN, tx, network, member, config)
+    per_member_db.define(NOUN, tx, network, member, config)
 
 
 def check_project(network: Network) -> None:
@@ -87,7 +87,7 @@ def begin(tx: Tx, network: Network, local_member: int) -> str:
     if known is not None and not network.description:
         network = msgspec.structs.replace(network, description=known.description)
     try:
-        id = definition_db.begin(NOUN, tx, network, local_member)
+        id = per_member_db.begin(NOUN, tx, network, local_member)
     except AlreadyExists as error:
         raise Invalid(str(error)) from None
     _check_parents(tx, tx.get(NETWORKS, id))
@@ -166,8 +166,8 @@ def replace(
         raise Invalid(
             "Only node-specific config keys can be changed with a target: omit --target to change the other keys"
         )
-    definition_db.update(NOUN, tx, id, description, shared, needs_apply)
-    definition_db.set_member_config(NOUN, tx, id, local_member, member_config)
+    per_member_db.update(NOUN, tx, id, description, shared, needs_apply)
+    per_member_db.set_member_config(NOUN, tx, id, local_member, member_config)
     if changed & {"parent", "vlan"}:
         _check_parents(tx, tx.get(NETWORKS, id))
     return needs_apply
@@ -185,7 +185,7 @@ def rename(tx: Tx, name: str, new: str, project: str = DEFAULT_PROJECT) -> str:
     """Rename an unused network of a project and return its ID."""
     id, network = tx.get_by_name(NETWORKS, name, project)
     if network.type == OVERLAY:
-        definition_db.request_reapply(NOUN, tx, id)  # Refuses while another change is in progress.
+        per_member_db.request_reapply(NOUN, tx, id)  # Refuses while another change is in progress.
     elif is_clustered(tx):
         raise Invalid("Renaming a network not supported in LXD clusters")
     check_new(new, network.type, network.config)
@@ -209,5 +209,5 @@ def remove(tx: Tx, name: str, project: str = DEFAULT_PROJECT) -> str:
         raise Invalid("The network is currently in use")
     forwards.delete_all(tx, id)
     port_addresses.forget(tx, id)
-    definition_db.mark_deleting(NOUN, tx, id)
+    per_member_db.mark_deleting(NOUN, tx, id)
     return id

@@ -14,11 +14,11 @@ from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.network import fan, forwards
 from lxdnode.drivers.network.addresses import is_within
 from lxdnode.drivers.network.external import balancing
-from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import AlreadyExists, Invalid, NotFound
 from lxdnode.node.members.db import members
 from lxdnode.node.networks.external import db as external_db
 from lxdnode.node.projects import external_addresses
+from lxdnode.node.reconcile import per_member_db
 from lxdnode.node.records.external_addresses import LOAD_BALANCERS
 from lxdnode.node.records.networks import FORWARDS, NETWORKS, NOUN, OVERLAY, Forward, Network
 from lxdnode.node.store.tables import Tx, View
@@ -115,7 +115,7 @@ def put(tx: Tx, network: str, record: Forward) -> None:
     _check_keeps_api_reachable(tx, record)
     tx.put(FORWARDS, record.key, msgspec.structs.replace(record, config=without_empty(record.config)), network)
     if record.member:
-        definition_db.request_reapply(NOUN, tx, network)
+        per_member_db.request_reapply(NOUN, tx, network)
 
 
 def _check_keeps_api_reachable(view: View, record: Forward) -> None:
@@ -133,7 +133,7 @@ def delete(tx: Tx, network: str, record: Forward) -> None:
     """Delete a forward. The members must then update the network."""
     tx.delete(FORWARDS, record.key, network)
     if record.member:
-        definition_db.request_reapply(NOUN, tx, network)
+        per_member_db.request_reapply(NOUN, tx, network)
 
 
 def delete_all(tx: Tx, network: str, member: int | None = None) -> None:

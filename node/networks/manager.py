@@ -25,7 +25,6 @@ from lxdnode.drivers.network.leases import Lease
 from lxdnode.drivers.network.network import Network as Bridge
 from lxdnode.drivers.network.port_ranges import parse_port_ranges
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.node.cluster_resources.reconciler import ResourceReconciler
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
 from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members.db import name_of
@@ -36,6 +35,7 @@ from lxdnode.node.networks.nic_aliases import BridgeAliases
 from lxdnode.node.networks.overlays import Overlays
 from lxdnode.node.networks.repairs import NetworkRepairer
 from lxdnode.node.networks.static_leases import LeaseWriter, StaticLeases
+from lxdnode.node.reconcile.per_member import ResourceReconciler
 from lxdnode.node.records.instances import INSTANCES, STATUS, Expanded, expand
 from lxdnode.node.records.networks import ENDPOINTS, FAN_LEASES, FORWARDS, NETWORKS, NOUN, OVERLAY, Network, find_bridge
 from lxdnode.node.records.profiles import PROFILES

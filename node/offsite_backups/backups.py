@@ -20,8 +20,8 @@ from lxdnode.drivers.storage import block_volume_files
 from lxdnode.drivers.storage.base import BACKUP_YAML, STATE, Kind, Volume
 from lxdnode.drivers.storage.block_volume_files import FILE
 from lxdnode.drivers.storage.snapshot_keys import is_never
-from lxdnode.node.cluster.recovery import Recovery
-from lxdnode.node.cluster.restore_pools import is_in_state_directory
+from lxdnode.node.cluster_admin.recovery import Recovery
+from lxdnode.node.cluster_admin.restore_pools import is_in_state_directory
 from lxdnode.node.errors import Invalid, NodeError, error_message, first_exception
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.images import Images

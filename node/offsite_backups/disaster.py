@@ -1,6 +1,6 @@
 """Recover a whole cluster from a repository, on a newly installed server.
 
-The saved database is restored like any other (`cluster/restore.py`), with a record that pauses whatever could disturb
+The saved database is restored like any other (`cluster_admin/restore.py`), with a record that pauses whatever could disturb
 the old cluster. The workloads then come back through ordinary restores, which `lxd-node backup recover` requests one by
 one. There is no journal: a step is done if its object exists.
 """
@@ -12,7 +12,7 @@ from functools import partial
 import msgspec
 
 from lxdnode.drivers.cpu_work import compute
-from lxdnode.node.cluster.recovery import Recovery
+from lxdnode.node.cluster_admin.recovery import Recovery
 from lxdnode.node.errors import Invalid, NotFound
 from lxdnode.node.members import db as member_db
 from lxdnode.node.offsite_backups import manifest

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import msgspec
 import trio
 
-from lxdnode.node.cluster.recovery import Recovery
+from lxdnode.node.cluster_admin.recovery import Recovery
 from lxdnode.node.errors import NotFound
 from lxdnode.node.images.images import Images
 from lxdnode.node.instance_manager import InstanceManager

@@ -18,10 +18,10 @@ from lxdnode.drivers.storage.base import NO_PROJECT_QUOTAS, Driver, Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
 from lxdnode.drivers.storage.registry import find
-from lxdnode.node.cluster_resources.reconciler import ResourceReconciler
 from lxdnode.node.errors import NodeError
 from lxdnode.node.members.db import check_not_witness
 from lxdnode.node.projects import trash
+from lxdnode.node.reconcile.per_member import ResourceReconciler
 from lxdnode.node.records.storage import NOUN, POOLS, RECOVER, Pool, Volume, to_driver_volume
 from lxdnode.node.state import Node
 from lxdnode.node.storage import recovery_files

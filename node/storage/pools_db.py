@@ -8,9 +8,9 @@ from lxdnode.drivers.config import InvalidKey, is_false, parse_size, without_emp
 from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.drivers.storage import keys, registry
 from lxdnode.drivers.storage.base import FILES
-from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError
 from lxdnode.node.members.db import is_clustered
+from lxdnode.node.reconcile import per_member_db
 from lxdnode.node.records.profiles import PROFILES
 from lxdnode.node.records.projects import qualify
 from lxdnode.node.records.storage import KIND, NOUN, POOLS, VOLUMES, Pool
@@ -44,14 +44,14 @@ def define(tx: Tx, pool: Pool, member: int) -> None:
     known = tx.get(POOLS, id) if id else None
     if known is not None and known.driver != pool.driver:
         raise NodeError("Storage pool already exists with a different driver")
-    definition_db.define(NOUN, tx, msgspec.structs.replace(pool, config={}), member, pool.config)
+    per_member_db.define(NOUN, tx, msgspec.structs.replace(pool, config={}), member, pool.config)
 
 
 def begin(tx: Tx, pool: Pool, local_member: int) -> str:
     """Begin creating a pool on all members, and return its ID."""
     check(pool)
     try:
-        return definition_db.begin(NOUN, tx, pool, local_member)
+        return per_member_db.begin(NOUN, tx, pool, local_member)
     except Invalid as error:  # LXD returns status 409 for a pool that exists, but 400 for a network.
         raise AlreadyExists(str(error)) from None
 
@@ -94,14 +94,14 @@ def replace(
         member_config.pop("volatile.initial_source", None)
         corrected = with_defaults(msgspec.structs.replace(pool, config=member_config))
         check(corrected)
-        definition_db.set_member_config(NOUN, tx, id, member, corrected.config)
+        per_member_db.set_member_config(NOUN, tx, id, member, corrected.config)
         return False
     changed = {key for key in old.keys() | new.keys() if old.get(key, "") != new.get(key, "")}
     _check_change(pool, old, {key: new.get(key, "") for key in changed})
     needs_apply = any(not key.startswith("user.") for key in changed)
-    definition_db.update(NOUN, tx, id, description, shared, needs_apply)
+    per_member_db.update(NOUN, tx, id, description, shared, needs_apply)
     if member is not None:
-        definition_db.set_member_config(NOUN, tx, id, member, _with_renamed_source(member_config, old))
+        per_member_db.set_member_config(NOUN, tx, id, member, _with_renamed_source(member_config, old))
     return needs_apply
 
 
@@ -157,7 +157,7 @@ def remove(tx: Tx, name: str) -> str:
         )
     for volume_id, _volume in volumes:
         volumes_db.delete_records(tx, id, volume_id)
-    definition_db.mark_deleting(NOUN, tx, id)
+    per_member_db.mark_deleting(NOUN, tx, id)
     return id
 
 

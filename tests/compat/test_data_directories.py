@@ -17,7 +17,7 @@ import trio
 
 import lxdnode.node
 from lxdnode.drivers.config import HIDDEN
-from lxdnode.node.cluster.recovery import _read as read_backup
+from lxdnode.node.cluster_admin.recovery import _read as read_backup
 from lxdnode.node.errors import Invalid
 from lxdnode.node.history.queries import find, parse_query
 from lxdnode.node.profiles import db as profile_db

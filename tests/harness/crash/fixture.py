@@ -42,7 +42,7 @@ FILES = (
     "node/images/files.py",
     "node/images/images.py",
     "node/instances/volumes/publish.py",
-    "node/cluster_resources/reconciler.py",
+    "node/reconcile/per_member.py",
     "node/machinery/local_state.py",
     "node/storage/pools.py",
     "node/storage/transfer.py",

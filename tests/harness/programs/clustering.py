@@ -20,16 +20,16 @@ from lxdnode.drivers.linux.fsync import sync_directory
 from lxdnode.drivers.lxc.forkserver import client
 from lxdnode.drivers.storage.dir.driver import Dir
 from lxdnode.node import daemon
-from lxdnode.node.cluster import join, remove_member
-from lxdnode.node.cluster.membership import Membership
-from lxdnode.node.cluster.raft_supervisor import RaftSession
-from lxdnode.node.cluster.resource_hooks import ResourceManagers
-from lxdnode.node.cluster_resources import reconciler
+from lxdnode.node.cluster_admin import join, remove_member
+from lxdnode.node.cluster_admin.membership import Membership
+from lxdnode.node.cluster_admin.raft_supervisor import RaftSession
+from lxdnode.node.cluster_admin.resource_hooks import ResourceManagers
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.instances.config import image_requirements
 from lxdnode.node.machinery import local_state
 from lxdnode.node.members import db as member_db
 from lxdnode.node.networks.manager import Networks
+from lxdnode.node.reconcile import per_member as reconciler
 from lxdnode.node.records.networks import Network
 from lxdnode.node.server.tls_endpoints import Endpoints
 from lxdnode.node.storage.manager import Storage

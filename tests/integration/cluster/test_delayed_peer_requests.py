@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from lxdnode.node.cluster.membership import Membership
-from lxdnode.node.cluster.remove_member import MemberRemovals
-from lxdnode.node.cluster.resync import Resync
+from lxdnode.node.cluster_admin.membership import Membership
+from lxdnode.node.cluster_admin.remove_member import MemberRemovals
+from lxdnode.node.cluster_admin.resync import Resync
 from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.membership import cluster, voters
 from tests.harness.programs import clustering, patched_daemon

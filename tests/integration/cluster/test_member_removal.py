@@ -71,7 +71,7 @@ def three(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
 @pytest.mark.release
 def test_removal_is_rolled_back_when_remover_crashes(three: Cluster) -> None:
     """Otherwise the leaving member would never vote again, and one more failure would lose quorum."""
-    source = "node/cluster/remove_member.py"
+    source = "node/cluster_admin/remove_member.py"
     lines = (SOURCES / source).read_text().splitlines()
     waits = next(number for number, line in enumerate(lines, 1) if "did not give up its vote" in line)
     three[2].terminate()
@@ -330,7 +330,7 @@ def test_forced_removal_of_member_with_many_images(three: Cluster) -> None:
 
 def _crash_before_cleanup(remover: Daemon, removed: Daemon) -> None:
     """Crash the remover between a forced removal and the batched deletion of the member's records."""
-    source = "node/cluster/remove_member.py"
+    source = "node/cluster_admin/remove_member.py"
     lines = (SOURCES / source).read_text().splitlines()
     cleanup_line = next(number for number, line in enumerate(lines, 1) if "self._resources, departing.number)" in line)
     remover.terminate()

@@ -9,7 +9,7 @@ from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.linux.idmap import MIN_RANGE_SIZE, Range
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
-from lxdnode.node.cluster import orphan_metadata
+from lxdnode.node.cluster_admin import orphan_metadata
 from lxdnode.node.records.storage import Volume as Custom
 
 pytestmark = pytest.mark.release

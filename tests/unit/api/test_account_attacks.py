@@ -12,7 +12,7 @@ from lxdnode.api.routes import accounts as account_routes
 from lxdnode.api.routes import auth_groups, auth_identities
 from lxdnode.node.auth import accounts, logins, password_logins
 from lxdnode.node.certificates import tokens
-from lxdnode.node.cluster import restore
+from lxdnode.node.cluster_admin import restore
 from lxdnode.node.records.settings import CLUSTER, SETTINGS, Setting
 from lxdnode.node.settings.keys import SECOND_FACTOR
 from lxdnode.node.settings.oidc import TRUST_EMAIL

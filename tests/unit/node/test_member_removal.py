@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 import trio
 
-from lxdnode.node.cluster import remove_member, voters
+from lxdnode.node.cluster_admin import remove_member, voters
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.machinery.local_state import LocalState
 from lxdnode.node.machinery.locks import Locks

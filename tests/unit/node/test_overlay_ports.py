@@ -11,7 +11,6 @@ from lxdnode.drivers.network.acl import Rule
 from lxdnode.drivers.network.overlay import spec
 from lxdnode.drivers.network.overlay.layout import GATEWAY_HWADDR
 from lxdnode.drivers.network.overlay.rules import chains
-from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.addresses import ports
@@ -20,6 +19,7 @@ from lxdnode.node.networks import db as network_db
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.projects import addresses, admission
 from lxdnode.node.projects import db as project_db
+from lxdnode.node.reconcile import per_member_db
 from lxdnode.node.records.instances import INSTANCES, expand
 from lxdnode.node.records.networks import NETWORKS, NOUN, OVERLAY, PORT_BACKLOG, PORTS, Acl, Network, Port, ports_of
 from lxdnode.node.records.per_member import MemberState
@@ -58,14 +58,14 @@ class Database(ContainerDatabase):
     def add_network(self, name: str, config: dict[str, str], project: str = "default", kind: str = OVERLAY) -> str:
         self.transact(lambda tx: network_db.begin(tx, Network(name=name, type=kind, config=config, project=project), 1))
         id = self.view.get_by_name(NETWORKS, name, project)[0]
-        self.transact(lambda tx: definition_db.finalize(NOUN, tx, id, []))
+        self.transact(lambda tx: per_member_db.finalize(NOUN, tx, id, []))
         return id
 
     def configure(self, config: dict[str, str], failure: str = "") -> None:
         self.transact(lambda tx: network_db.replace(tx, self.net, "", SUBNETS | config, 1))
         part = MemberState(state="created", reason=failure, seen=self.view.get_by_name(NETWORKS, "net")[1].version)
-        self.transact(lambda tx: definition_db.report(NOUN, tx, self.net, 1, part))
-        self.transact(lambda tx: definition_db.finalize(NOUN, tx, self.net, [1]))
+        self.transact(lambda tx: per_member_db.report(NOUN, tx, self.net, 1, part))
+        self.transact(lambda tx: per_member_db.finalize(NOUN, tx, self.net, [1]))
 
     def set_profile(self, devices: dict[str, dict[str, str]], project: str = "default") -> None:
         self.transact(lambda tx: profile_db.replace(tx, project, "default", "", {}, ROOT | devices))
@@ -243,7 +243,7 @@ def test_overlay_named_like_a_bridge_gives_no_access_to_it(db: Database) -> None
     db.set_profile(nic({"network": "lxdbr0"}), "p")
     db.create("a", project="p")
     assert used_by.instances(db.view, "lxdbr0") == []
-    db.transact(lambda tx: definition_db.mark_deleting(NOUN, tx, own))  # As when its creation is rolled back.
+    db.transact(lambda tx: per_member_db.mark_deleting(NOUN, tx, own))  # As when its creation is rolled back.
     assert ports_of(db.view, "a") == {}
     assert "lxdbr0" not in [one.parent for one in used_by.nics(db.view)]
     db.transact(lambda tx: network_db.remove(tx, "lxdbr0"))

@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 from lxdnode.node.auth.identity import Peer
-from lxdnode.node.cluster.membership import Membership
+from lxdnode.node.cluster_admin.membership import Membership
 from lxdnode.node.daemon import _Daemon
 from lxdnode.node.members import db as member_db
 from lxdnode.node.operations.events import Events

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from lxdnode.node.cluster.raft_supervisor import KEPT_PREFIX, STALE_MARKER, RaftSupervisor
+from lxdnode.node.cluster_admin.raft_supervisor import KEPT_PREFIX, STALE_MARKER, RaftSupervisor
 from lxdnode.node.tls import keypair
 from lxdnode.raft import recovery
 from lxdnode.raft.fsm.transaction import Put

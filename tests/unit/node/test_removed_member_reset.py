@@ -7,7 +7,7 @@ from typing import Any, cast
 import trio
 import trio.testing
 
-from lxdnode.node.cluster.remove_member import MemberRemovals
+from lxdnode.node.cluster_admin.remove_member import MemberRemovals
 
 
 async def _tell_reset(stream: trio.abc.Stream) -> None:

@@ -8,9 +8,9 @@ import pytest
 import trio
 import trio.testing
 
-from lxdnode.node.cluster.accept_join import PeerInfo
-from lxdnode.node.cluster.raft_supervisor import RaftSession, RaftSupervisor
-from lxdnode.node.cluster.resync import (
+from lxdnode.node.cluster_admin.accept_join import PeerInfo
+from lxdnode.node.cluster_admin.raft_supervisor import RaftSession, RaftSupervisor
+from lxdnode.node.cluster_admin.resync import (
     Resync,
     ResyncResponse,
     SavedMembership,

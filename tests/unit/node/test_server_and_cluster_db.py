@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from lxdnode.node.certificates import db as certificate_db
-from lxdnode.node.cluster.accept_join import check_certificate
+from lxdnode.node.cluster_admin.accept_join import check_certificate
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NodeError, NotFound
 from lxdnode.node.members import db as member_db
 from lxdnode.node.profiles import db as profile_db

@@ -16,11 +16,11 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import base, registry
 from lxdnode.drivers.storage.base import Driver, Kind, Volume
-from lxdnode.node.cluster_resources.db import required_for_join
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.projects import trash
+from lxdnode.node.reconcile.per_member_db import required_for_join
 from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS
 from lxdnode.node.records.members import is_witness
 from lxdnode.node.records.per_member import MemberState

@@ -23,7 +23,7 @@ from lxdnode.drivers.storage.base import BACKUP_YAML, Kind, Volume, rootfs_of
 from lxdnode.drivers.storage.keys import IDMAP_KEYS, LAST_MAP
 from lxdnode.drivers.storage.registry import find as find_driver
 from lxdnode.drivers.storage.vm_volumes import is_vm_volume
-from lxdnode.node.cluster.raft_supervisor import STALE_MARKER, kept_databases
+from lxdnode.node.cluster_admin.raft_supervisor import STALE_MARKER, kept_databases
 from lxdnode.node.errors import Invalid, NotFound
 from lxdnode.node.exports import format as backup_format
 from lxdnode.node.exports.format import BackupConfig, BackupInstance, BackupVolume

@@ -9,9 +9,9 @@ import msgspec
 import structlog
 import trio
 
-from lxdnode.node.cluster.bootstrap import FIRST_MEMBER_ID, new_cluster_id
-from lxdnode.node.cluster.raft_supervisor import RaftSupervisor
-from lxdnode.node.cluster.resource_hooks import ResourceManagers
+from lxdnode.node.cluster_admin.bootstrap import FIRST_MEMBER_ID, new_cluster_id
+from lxdnode.node.cluster_admin.raft_supervisor import RaftSupervisor
+from lxdnode.node.cluster_admin.resource_hooks import ResourceManagers
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.failover import db as failover_db
 from lxdnode.node.instances.addresses import ports

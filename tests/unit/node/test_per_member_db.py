@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lxdnode.node.cluster_resources import db as cluster_resource_db
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, Unavailable
+from lxdnode.node.reconcile import per_member_db
 from lxdnode.node.records.members import KIND as MEMBER
 from lxdnode.node.records.members import MEMBERS, Member, Phase
 from lxdnode.node.records.per_member import MemberState
@@ -28,24 +28,24 @@ class PoolDatabase(FakeDatabase):
         self.transact(lambda draft: draft.put(MEMBERS, str(number), record))
 
     def begin(self, **config: str) -> str:
-        return self.transact(lambda draft: cluster_resource_db.begin(NOUN, draft, Pool(name="p", config=config), 1))
+        return self.transact(lambda draft: per_member_db.begin(NOUN, draft, Pool(name="p", config=config), 1))
 
     def define(self, number: int, **config: str) -> None:
-        self.transact(lambda draft: cluster_resource_db.define(NOUN, draft, Pool(name="p"), number, config))
+        self.transact(lambda draft: per_member_db.define(NOUN, draft, Pool(name="p"), number, config))
 
     def report(self, id: str, number: int, reason: str = "") -> None:
         record = self.pool(id)
         part = MemberState(state="errored" if reason else "created", reason=reason, seen=record.version)
-        self.transact(lambda draft: cluster_resource_db.report(NOUN, draft, id, number, part))
+        self.transact(lambda draft: per_member_db.report(NOUN, draft, id, number, part))
 
     def finish(self, id: str, *reachable: int) -> dict[str, str]:
-        return self.transact(lambda draft: cluster_resource_db.finalize(NOUN, draft, id, reachable or (1, 2, 3)))
+        return self.transact(lambda draft: per_member_db.finalize(NOUN, draft, id, reachable or (1, 2, 3)))
 
     def condemn(self, id: str) -> None:
-        self.transact(lambda draft: cluster_resource_db.mark_deleting(NOUN, draft, id))
+        self.transact(lambda draft: per_member_db.mark_deleting(NOUN, draft, id))
 
     def forget(self, id: str, number: int | None) -> None:
-        self.transact(lambda draft: cluster_resource_db.drop_member_state(NOUN, draft, id, number))
+        self.transact(lambda draft: per_member_db.drop_member_state(NOUN, draft, id, number))
 
     def exists(self, id: str) -> bool:
         return self.view.get(POOLS, id) is not None
@@ -63,13 +63,13 @@ def world() -> PoolDatabase:
 
 def test_pool_is_created_when_reachable_members_report(world: PoolDatabase) -> None:
     id = world.begin()
-    assert world.pool(id).phase == "creating" and cluster_resource_db.status(world.pool(id)) == "Pending"
+    assert world.pool(id).phase == "creating" and per_member_db.status(world.pool(id)) == "Pending"
     world.report(id, 1)
-    assert not cluster_resource_db.is_reported(world.pool(id), [1, 2])
+    assert not per_member_db.is_reported(world.pool(id), [1, 2])
     world.report(id, 2)
-    assert cluster_resource_db.is_reported(world.pool(id), [1, 2])
+    assert per_member_db.is_reported(world.pool(id), [1, 2])
     assert world.finish(id, 1, 2) == {}
-    assert world.pool(id).phase == "created" and cluster_resource_db.status(world.pool(id)) == "Created"
+    assert world.pool(id).phase == "created" and per_member_db.status(world.pool(id)) == "Created"
     assert world.pool(id).member_state(3).state == "pending"
 
 
@@ -92,9 +92,9 @@ def test_late_failure_of_offline_member_affects_only_that_member(world: PoolData
     world.report(id, 1)
     world.finish(id, 1)
     world.report(id, 3, "no room")
-    assert world.pool(id).phase == "created" and cluster_resource_db.status(world.pool(id)) == "Unknown"
+    assert world.pool(id).phase == "created" and per_member_db.status(world.pool(id)) == "Unknown"
     world.report(id, 3)
-    assert cluster_resource_db.status(world.pool(id)) == "Created"
+    assert per_member_db.status(world.pool(id)) == "Created"
 
 
 def test_two_step_creation_requires_every_member(world: PoolDatabase) -> None:
@@ -121,7 +121,7 @@ def test_two_step_creation_requires_every_member(world: PoolDatabase) -> None:
 def test_pending_pool_is_deleted_immediately(world: PoolDatabase) -> None:
     world.define(1)
     (id, _pool), *_others = world.view.all(POOLS)
-    assert cluster_resource_db.locations(world.pool(id), world.view) == ["m1"]
+    assert per_member_db.locations(world.pool(id), world.view) == ["m1"]
     world.condemn(id)
     assert not world.exists(id)
 
@@ -137,12 +137,10 @@ def test_joining_member_is_added_and_removed_member_is_not_awaited(world: PoolDa
     id = world.begin()
     world.member(4, "joining")
     world.transact(
-        lambda draft: cluster_resource_db.add_member(
-            NOUN, draft, 4, lambda name: {"source": "/d", "x": "", "user.a": "b"}
-        )
+        lambda draft: per_member_db.add_member(NOUN, draft, 4, lambda name: {"source": "/d", "x": "", "user.a": "b"})
     )
     assert world.pool(id).member_state(4).config == {"source": "/d"}
-    assert cluster_resource_db.locations(world.pool(id), world.view) == ["m1", "m2", "m3"]
+    assert per_member_db.locations(world.pool(id), world.view) == ["m1", "m2", "m3"]
     world.condemn(id)
     for number in (1, 2, 4):
         world.forget(id, number)
@@ -157,12 +155,10 @@ def test_update_creates_version_that_members_must_report(world: PoolDatabase) ->
     for number in (1, 2, 3):
         world.report(id, number)
     world.finish(id)
-    world.transact(
-        lambda draft: cluster_resource_db.update(NOUN, draft, id, "d", {"rsync.bwlimit": "1"}, needs_apply=True)
-    )
-    assert not cluster_resource_db.is_reported(world.pool(id), [1])
+    world.transact(lambda draft: per_member_db.update(NOUN, draft, id, "d", {"rsync.bwlimit": "1"}, needs_apply=True))
+    assert not per_member_db.is_reported(world.pool(id), [1])
     world.report(id, 2, "cannot")
-    assert cluster_resource_db.failures(world.pool(id), world.view, [1, 2, 3]) == {"m2": "cannot"}
+    assert per_member_db.failures(world.pool(id), world.view, [1, 2, 3]) == {"m2": "cannot"}
 
 
 def test_update_is_rolled_back_if_a_member_fails(world: PoolDatabase) -> None:
@@ -170,20 +166,16 @@ def test_update_is_rolled_back_if_a_member_fails(world: PoolDatabase) -> None:
     for number in (1, 2, 3):
         world.report(id, number)
     world.finish(id)
-    world.transact(
-        lambda draft: cluster_resource_db.update(NOUN, draft, id, "d", {"rsync.bwlimit": "2"}, needs_apply=True)
-    )
+    world.transact(lambda draft: per_member_db.update(NOUN, draft, id, "d", {"rsync.bwlimit": "2"}, needs_apply=True))
     with pytest.raises(Unavailable, match="The pool p is being updated by another request"):
         world.transact(
-            lambda draft: cluster_resource_db.update(NOUN, draft, id, "e", {"rsync.bwlimit": "3"}, needs_apply=True)
+            lambda draft: per_member_db.update(NOUN, draft, id, "e", {"rsync.bwlimit": "3"}, needs_apply=True)
         )
     world.report(id, 2, "cannot")
     assert world.finish(id) == {"m2": "cannot"}
     pool = world.pool(id)
     assert (pool.description, pool.config, pool.version, pool.phase) == ("", {"rsync.bwlimit": "1"}, 3, "created")
-    world.transact(
-        lambda draft: cluster_resource_db.update(NOUN, draft, id, "e", {"rsync.bwlimit": "3"}, needs_apply=True)
-    )
+    world.transact(lambda draft: per_member_db.update(NOUN, draft, id, "e", {"rsync.bwlimit": "3"}, needs_apply=True))
     assert world.finish(id) == {} and world.pool(id).config == {"rsync.bwlimit": "3"}
 
 
@@ -201,7 +193,7 @@ def test_any_event_order_ends_created_or_deleted(seed: int) -> None:
         if step == "leave" and len(acting) > 1 and dice.random() < 0.3:
             acting.remove(number)
             world.member(number, "removed")
-            world.transact(lambda draft, number=number: cluster_resource_db.remove_member(NOUN, draft, number))
+            world.transact(lambda draft, number=number: per_member_db.remove_member(NOUN, draft, number))
         elif step in ("report", "fail") and world.pool(id).phase != "deleting":
             world.report(id, number, "no" if step == "fail" else "")
         elif step == "finish":

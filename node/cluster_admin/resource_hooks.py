@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Protocol
 
-from lxdnode.node.cluster_resources import db as definition_db
 from lxdnode.node.errors import Invalid
 from lxdnode.node.images.images import Images
 from lxdnode.node.instance_manager import InstanceManager
@@ -14,6 +13,7 @@ from lxdnode.node.members import db as member_db
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.projects import trash
+from lxdnode.node.reconcile import per_member_db
 from lxdnode.node.records.instances import INSTANCES
 from lxdnode.node.records.members import MEMBERS
 from lxdnode.node.records.projects import project_names
@@ -131,7 +131,7 @@ def drop_in_progress(tx: Tx, member: int) -> None:
     _drop_instances(tx, member)
     for id, _pool in list(tx.all(POOLS)):
         _drop_volumes(tx, id)
-        definition_db.drop_member_state(NOUN, tx, id, member)
+        per_member_db.drop_member_state(NOUN, tx, id, member)
 
 
 def _drop_instances(tx: Tx, member: int) -> None:

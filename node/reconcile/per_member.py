@@ -14,10 +14,10 @@ import structlog
 import trio
 
 from lxdnode.drivers.errors import DriverError, InvalidSetting
-from lxdnode.node.cluster_resources import db
 from lxdnode.node.errors import AlreadyDone, Invalid, NodeError, Unavailable, error_message
 from lxdnode.node.members.db import is_clustered
 from lxdnode.node.members.join_request import JoinPayload, member_values
+from lxdnode.node.reconcile import per_member_db as db
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.records.per_member import D, MemberState, ResourceType
 from lxdnode.node.state import Node

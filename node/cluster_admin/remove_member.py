@@ -13,8 +13,7 @@ import trio
 
 from lxdnode.drivers.storage import registry
 from lxdnode.node.auth import logins
-from lxdnode.node.cluster.resource_hooks import ResourceManagers
-from lxdnode.node.cluster_resources.db import active_member_ids
+from lxdnode.node.cluster_admin.resource_hooks import ResourceManagers
 from lxdnode.node.errors import NodeError, TooLarge, Unavailable
 from lxdnode.node.http.connection import request
 from lxdnode.node.images import db as image_db
@@ -24,6 +23,7 @@ from lxdnode.node.machinery.local_state import StateKind
 from lxdnode.node.members import db as member_db
 from lxdnode.node.networks.external import moves as address_moves
 from lxdnode.node.projects import trash
+from lxdnode.node.reconcile.per_member_db import active_member_ids
 from lxdnode.node.records.instances import INSTANCES
 from lxdnode.node.records.members import MEMBERS, Member
 from lxdnode.node.records.networks import NETWORKS

@@ -10,7 +10,7 @@ import trio
 
 from lxdnode.node.auth.identity import Peer
 from lxdnode.node.certificates import tokens
-from lxdnode.node.cluster.accept_join import (
+from lxdnode.node.cluster_admin.accept_join import (
     JoinResponse,
     check_authority,
     check_certificate,
@@ -18,11 +18,11 @@ from lxdnode.node.cluster.accept_join import (
     check_resources_match,
     peer_infos,
 )
-from lxdnode.node.cluster.join import Join, JoinRequest
-from lxdnode.node.cluster.raft_supervisor import RaftSupervisor
-from lxdnode.node.cluster.remove_member import MemberRemovals
-from lxdnode.node.cluster.resource_hooks import ResourceManagers
-from lxdnode.node.cluster.resync import ResyncResponse
+from lxdnode.node.cluster_admin.join import Join, JoinRequest
+from lxdnode.node.cluster_admin.raft_supervisor import RaftSupervisor
+from lxdnode.node.cluster_admin.remove_member import MemberRemovals
+from lxdnode.node.cluster_admin.resource_hooks import ResourceManagers
+from lxdnode.node.cluster_admin.resync import ResyncResponse
 from lxdnode.node.errors import Invalid, NodeError, NotFound, Unavailable
 from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.members import db as member_db

@@ -11,8 +11,8 @@ from pathlib import Path
 import trio
 
 from lxdnode.drivers.linux.fsync import sync_directory
-from lxdnode.node.cluster import health
-from lxdnode.node.cluster.bootstrap import FIRST_MEMBER_ID, first_transaction, new_cluster_id
+from lxdnode.node.cluster_admin import health
+from lxdnode.node.cluster_admin.bootstrap import FIRST_MEMBER_ID, first_transaction, new_cluster_id
 from lxdnode.node.machinery.local_state import exchange, log_recovery_errors, swap
 from lxdnode.node.members.members import local_report
 from lxdnode.node.records.schema_version import check_not_too_old

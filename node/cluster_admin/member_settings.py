@@ -5,8 +5,8 @@ from collections.abc import Collection
 import msgspec
 
 from lxdnode.drivers.config import InvalidKey, without_empty
-from lxdnode.node.cluster import groups
-from lxdnode.node.cluster.resource_hooks import ResourceManagers
+from lxdnode.node.cluster_admin import groups
+from lxdnode.node.cluster_admin.resource_hooks import ResourceManagers
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.keys import MEMBER_KEYS

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
-from lxdnode.node.cluster import health
+from lxdnode.node.cluster_admin import health
 from lxdnode.node.failover.leftovers import true_orphans
 from lxdnode.node.images.images import Images
 from lxdnode.node.members import db as member_db

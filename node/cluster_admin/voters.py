@@ -7,7 +7,7 @@ import msgspec
 import structlog
 import trio
 
-from lxdnode.node.cluster.remove_member import MemberRemovals
+from lxdnode.node.cluster_admin.remove_member import MemberRemovals
 from lxdnode.node.errors import NodeError
 from lxdnode.node.members.db import find_member
 from lxdnode.node.members.members import voter_traits

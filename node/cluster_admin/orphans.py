@@ -21,9 +21,9 @@ from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
 from lxdnode.drivers.storage.block_volume_files import current_size
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
 from lxdnode.drivers.storage.vm_volumes import is_vm_volume
-from lxdnode.node.cluster import orphan_metadata
-from lxdnode.node.cluster.orphan_metadata import OrphanMetadata
-from lxdnode.node.cluster.resource_hooks import ResourceManagers
+from lxdnode.node.cluster_admin import orphan_metadata
+from lxdnode.node.cluster_admin.orphan_metadata import OrphanMetadata
+from lxdnode.node.cluster_admin.resource_hooks import ResourceManagers
 from lxdnode.node.errors import AlreadyExists, NodeError, Unavailable
 from lxdnode.node.exports import importer
 from lxdnode.node.exports.format import BackupInstance

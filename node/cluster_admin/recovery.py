@@ -15,9 +15,9 @@ import trio
 
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.auth import logins
-from lxdnode.node.cluster.raft_supervisor import RaftSession, RaftSupervisor
-from lxdnode.node.cluster.resource_hooks import ResourceManagers
-from lxdnode.node.cluster.restore import RestoredDatabase
+from lxdnode.node.cluster_admin.raft_supervisor import RaftSession, RaftSupervisor
+from lxdnode.node.cluster_admin.resource_hooks import ResourceManagers
+from lxdnode.node.cluster_admin.restore import RestoredDatabase
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, PreconditionFailed
 from lxdnode.node.exports import signing
 from lxdnode.node.images import db as image_db

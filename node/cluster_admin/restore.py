@@ -8,9 +8,8 @@ import psutil
 import trio
 
 from lxdnode.node.auth import directory, logins
-from lxdnode.node.cluster.resource_hooks import ResourceManagers, drop_in_progress
-from lxdnode.node.cluster.restore_pools import RestoredPools
-from lxdnode.node.cluster_resources.db import required_for_join
+from lxdnode.node.cluster_admin.resource_hooks import ResourceManagers, drop_in_progress
+from lxdnode.node.cluster_admin.restore_pools import RestoredPools
 from lxdnode.node.errors import Invalid
 from lxdnode.node.failover import db as failover_db
 from lxdnode.node.images import db as image_db
@@ -18,6 +17,7 @@ from lxdnode.node.images.files import files_of
 from lxdnode.node.members import db as member_db
 from lxdnode.node.networks.external import db as external_db
 from lxdnode.node.projects import trash
+from lxdnode.node.reconcile.per_member_db import required_for_join
 from lxdnode.node.records.auth import (
     CREDENTIALS,
     GROUPS,

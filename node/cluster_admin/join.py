@@ -19,9 +19,9 @@ import trio
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.qemu.host import hypervisor
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.node.cluster.accept_join import JoinResponse, resolve_member
-from lxdnode.node.cluster.raft_supervisor import RaftSession, RaftSupervisor
-from lxdnode.node.cluster.resource_hooks import ResourceManagers
+from lxdnode.node.cluster_admin.accept_join import JoinResponse, resolve_member
+from lxdnode.node.cluster_admin.raft_supervisor import RaftSession, RaftSupervisor
+from lxdnode.node.cluster_admin.resource_hooks import ResourceManagers
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.http.connection import request
 from lxdnode.node.members.db import find_member, finish_join

@@ -13,8 +13,8 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from lxdnode.node.cluster.accept_join import PeerInfo, peer_infos, resolve_member
-from lxdnode.node.cluster.raft_supervisor import RaftSession, RaftSupervisor
+from lxdnode.node.cluster_admin.accept_join import PeerInfo, peer_infos, resolve_member
+from lxdnode.node.cluster_admin.raft_supervisor import RaftSession, RaftSupervisor
 from lxdnode.node.errors import NodeError
 from lxdnode.node.http.connection import request
 from lxdnode.node.machinery.local_state import LocalState, StateKind

@@ -1,1 +1,0 @@
-"""Cluster membership: bootstrap, join, removal, health and disaster recovery."""

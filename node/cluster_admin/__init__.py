@@ -1,0 +1,1 @@
+"""Administration of the cluster: bootstrap, joining, leaving, removing members, and disaster recovery."""
