@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterator
 from functools import cache
 
 from scripts.lib.release.parts import PARTS, Part, part_of
-from scripts.lib.release.records import DIRECTORY, Record
+from scripts.lib.release.progress import DIRECTORY, Progress
 from scripts.lib.release.runner import STAGES, Runner
 from tests.harness.results import ROOT, Result, current_commit
 
@@ -31,7 +31,7 @@ def _tests_of(part: Part) -> list[str]:
     return [*tests, *part.commands]
 
 
-def sync(records: Collection[Record], tests_of: Callable[[Part], list[str]] = _tests_of) -> None:
+def sync(records: Collection[Progress], tests_of: Callable[[Part], list[str]] = _tests_of) -> None:
     """Make the records list exactly the tests that exist. A test that has changed its part keeps its result."""
     known = {test: result for record in records for test, result in record.results.items()}
     wanted = {record: tests_of(record.part) for record in records}  # A failure here must leave all records alone.
@@ -39,7 +39,7 @@ def sync(records: Collection[Record], tests_of: Callable[[Part], list[str]] = _t
         record.set_tests(tests, known)
 
 
-def report(records: Collection[Record]) -> Iterator[str]:
+def report(records: Collection[Progress]) -> Iterator[str]:
     """Yield a line for each part, and the time that the parts take by their recorded durations."""
     total, outdated, unknown = Counter[str](), Counter[str](), Counter[str]()
     for record in records:
@@ -59,12 +59,12 @@ def _hours(seconds_by_lane: Counter[str]) -> float:
     return sum(max(seconds_by_lane[lane] for lane in lanes) for lanes in STAGES) / 3600
 
 
-def _selected(record: Record, options: argparse.Namespace) -> list[Result]:
+def _selected(record: Progress, options: argparse.Namespace) -> list[Result]:
     results = [result for result in record.results.values() if re.search(options.only, result.test)]
     return [result for result in results if not options.missing or result.outcome in ("failed", "not run")]
 
 
-def _check(records: Collection[Record], options: argparse.Namespace) -> bool:
+def _check(records: Collection[Progress], options: argparse.Namespace) -> bool:
     """Run the pending tests of some parts. Return whether the selected tests have now all succeeded."""
     runner = Runner(current_commit(), ROOT / ".test-results/release")
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGALRM):
@@ -97,7 +97,7 @@ def main() -> int:
     runs = not options.list and not options.sync
     if runs and subprocess.check_output(["git", "status", "--porcelain", "--", f":!{DIRECTORY}"]):
         sys.exit("Cannot record results for a commit: the working tree has changes. Commit them first")
-    records = {name: Record(name, part) for name, part in PARTS.items()}
+    records = {name: Progress(name, part) for name, part in PARTS.items()}
     if runs or options.sync:
         sync(records.values())
     chosen = [records[name] for name in options.parts]

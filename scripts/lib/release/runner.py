@@ -13,14 +13,14 @@ from pathlib import Path
 import msgspec
 
 from scripts.lib.release.parts import Lane
-from scripts.lib.release.records import Record
+from scripts.lib.release.progress import Progress
 from tests.harness.results import STDOUT_PREFIX, Result
 
 STAGES: tuple[tuple[Lane, ...], ...] = (("lab", "host"), ("alone",))
 """The stages run one after the other, and the lanes of a stage side by side. Each lane keeps about one CPU busy."""
 
 
-def _show(record: Record, text: str) -> None:
+def _show(record: Progress, text: str) -> None:
     """Print lines with the name of their part. A single write keeps them apart from those of the other lane."""
     sys.stdout.write("".join(f"[{record.name}] {line}\n" for line in text.splitlines()))
     sys.stdout.flush()
@@ -42,7 +42,7 @@ class Runner:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGINT)
 
-    def run(self, pending: Mapping[Record, Sequence[str]]) -> bool:
+    def run(self, pending: Mapping[Progress, Sequence[str]]) -> bool:
         """Run the given tests and commands of each part in its lane. Return whether all ran and succeeded."""
 
         def run_lane(lane: Lane) -> list[bool]:
@@ -57,7 +57,7 @@ class Runner:
             outcomes = [outcome for lanes in STAGES for lane in threads.map(run_lane, lanes) for outcome in lane]
         return all(outcomes) and not self._is_interrupted
 
-    def _run_part(self, record: Record, pending: Sequence[str]) -> bool:
+    def _run_part(self, record: Progress, pending: Sequence[str]) -> bool:
         if self._is_interrupted:
             return False
         _show(record, f"running {len(pending)} of {len(record.results)}")
@@ -74,7 +74,7 @@ class Runner:
                 statuses.append(self._run_command(record, command))
         return not any(statuses)
 
-    def _run_tests(self, record: Record, tests: Sequence[str]) -> int:
+    def _run_tests(self, record: Progress, tests: Sequence[str]) -> int:
         command = [*record.part.runner, "--quiet", "--tb=short", "--no-skips", "--results=-", *tests]
         started = time.monotonic()
         with self._start(record, command, subprocess.PIPE) as process:
@@ -88,7 +88,7 @@ class Runner:
                     _show(record, line)
         return process.returncode
 
-    def _run_command(self, record: Record, command: str) -> int:
+    def _run_command(self, record: Progress, command: str) -> int:
         started = time.monotonic()
         with self._start(record, ["bash", "-c", command], None) as process:
             status = process.wait()
@@ -96,7 +96,7 @@ class Runner:
         return status
 
     @contextmanager
-    def _start(self, record: Record, command: Sequence[str], stdout: int | None) -> Iterator[subprocess.Popen[str]]:
+    def _start(self, record: Progress, command: Sequence[str], stdout: int | None) -> Iterator[subprocess.Popen[str]]:
         """Run a command whose other output goes to the part's log, and show the end of that output if it fails."""
         path = self._logs / f"{record.name}.log"
         with path.open("ab") as log:
@@ -120,7 +120,7 @@ class Runner:
             lines = path.read_bytes()[start:].decode(errors="replace").splitlines()
             _show(record, "\n".join([*lines[-30:], f"exit status {process.returncode}; see {path}"]))
 
-    def _record(self, record: Record, result: Result) -> None:
+    def _record(self, record: Progress, result: Result) -> None:
         if not self._is_interrupted:  # The signal may have caused the outcome.
             record.add(msgspec.structs.replace(result, commit=self._commit, seconds=round(result.seconds)))
             _show(record, f"{result.outcome} in {result.seconds:.0f} s: {result.test}")

@@ -11,7 +11,7 @@ import pytest
 
 from scripts.lib.release.__main__ import report, sync
 from scripts.lib.release.parts import LEFT_TO_CI, PARTS, PRODUCT, Lane, Part
-from scripts.lib.release.records import DIRECTORY, Record
+from scripts.lib.release.progress import DIRECTORY, Progress
 from scripts.lib.release.runner import Runner
 from tests.harness.results import ROOT, Result, current_commit
 
@@ -40,7 +40,7 @@ def test_every_record_has_a_part_and_every_lab_part_a_short_set() -> None:
     assert {path.stem for path in (ROOT / DIRECTORY).glob("*.jsonl")} == set(PARTS)
     for name, part in PARTS.items():
         if part.lane == "lab" or part.short_set:
-            assert any(map(part.is_in_short_set, Record(name, part).results)), name
+            assert any(map(part.is_in_short_set, Progress(name, part).results)), name
 
 
 def test_every_check_script_is_run() -> None:
@@ -73,27 +73,27 @@ def repository(tmp_path: Path) -> Path:
 )
 def test_result_is_outdated_by_its_code_and_its_test(repository: Path, changed: str, outdated: str) -> None:
     (repository / changed).write_text("changed")
-    record = Record("part", PART, repository)
+    record = Progress("part", PART, repository)
     for name in ("short", "long"):
         result = Result(f"tests/a.py::test_{name}", "passed", current_commit(repository))
         assert record.is_current(result) == (name not in outdated)
 
 
 def test_sync_keeps_results_across_parts_and_invents_none(repository: Path) -> None:
-    first = Record("first", PART, repository)
-    second = Record("second", replace(PART, summary="second"), repository)
+    first = Progress("first", PART, repository)
+    second = Progress("second", replace(PART, summary="second"), repository)
     for test in ("kept", "moved", "deleted"):
         first.add(Result(test, "passed", COMMIT, 7))
     sync([first, second], lambda part: ["kept", "new"] if part is PART else ["moved"])
     expected = "1 passed, 1 not run; 1 older than the code, from 01234567 (unknown commit)"
-    assert Record("first", PART, repository).describe() == expected
-    assert Record("second", PART, repository).results == {"moved": Result("moved", "passed", COMMIT, 7)}
+    assert Progress("first", PART, repository).describe() == expected
+    assert Progress("second", PART, repository).results == {"moved": Result("moved", "passed", COMMIT, 7)}
 
 
 def test_wall_time_is_that_of_the_longer_lane_and_what_runs_alone(repository: Path) -> None:
-    lab = Record("zfs", replace(PART, runner=PARTS["zfs"].runner), repository)
-    host = Record("host", PART, repository)
-    alone = Record("load", replace(PART, needs_idle_host=True), repository)
+    lab = Progress("zfs", replace(PART, runner=PARTS["zfs"].runner), repository)
+    host = Progress("host", PART, repository)
+    alone = Progress("load", replace(PART, needs_idle_host=True), repository)
     lab.add(Result("current", "passed", current_commit(repository), 3 * 3600))
     host.add(Result("old", "passed", COMMIT, 3600))
     host.add(Result("new", "not run"))
@@ -115,22 +115,22 @@ def test_killed_run_keeps_its_results_and_a_skip_fails(tmp_path: Path, monkeypat
     expected = {f"tests/harness/sample_outcomes.py::test_{name}": outcome for name, outcome in outcomes.items()}
     expected |= {"true": "passed", "false": "failed"}
     part = replace(PART, runner=(sys.executable, "-m", "pytest"), commands=("true", "false"))
-    record = Record("part", part, tmp_path)
+    record = Progress("part", part, tmp_path)
     record.set_tests(expected, {})
     assert not Runner(COMMIT, tmp_path).run({record: list(expected)})
-    saved = Record("part", part, tmp_path).results
+    saved = Progress("part", part, tmp_path).results
     assert {test: result.outcome for test, result in saved.items()} == expected
     assert {result.commit for result in saved.values() if result.outcome != "not run"} == {COMMIT}
 
 
-def parts_with(directory: Path, *parts: tuple[Lane, str]) -> dict[Record, tuple[str, ...]]:
+def parts_with(directory: Path, *parts: tuple[Lane, str]) -> dict[Progress, tuple[str, ...]]:
     """Return the pending work of parts named 0, 1 and so on, each of which has a lane and one command."""
-    pending: dict[Record, tuple[str, ...]] = {}
+    pending: dict[Progress, tuple[str, ...]] = {}
     for number, (lane, command) in enumerate(parts):
         commands = (f"cd {directory}; {command}",)
         runner = PARTS["lvm"].runner if lane == "lab" else PART.runner
         part = replace(PART, runner=runner, commands=commands, needs_idle_host=lane == "alone")
-        pending[Record(str(number), part, directory)] = commands
+        pending[Progress(str(number), part, directory)] = commands
     return pending
 
 
@@ -167,4 +167,4 @@ def test_interruption_ends_both_lanes_and_records_no_outcome_that_it_caused(tmp_
 
     threading.Thread(target=interrupt_when_both_run, daemon=True).start()
     assert not runner.run(pending)
-    assert [len(Record(record.name, PART, tmp_path).results) for record in pending] == [1, 0, 0, 0]
+    assert [len(Progress(record.name, PART, tmp_path).results) for record in pending] == [1, 0, 0, 0]

@@ -25,7 +25,7 @@ def _changes(root: Path, commit: str, *pathspecs: str) -> list[str] | None:
     return done.stdout.splitlines()
 
 
-class Record:
+class Progress:
     """The latest result of each test of a part."""
 
     def __init__(self, name: str, part: Part, root: Path = ROOT) -> None:
