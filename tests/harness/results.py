@@ -1,10 +1,10 @@
 """Record the outcome and duration of each test, for scripts/check and scripts/release-check.
 
-A results file has one JSON object per line, so that it survives an interruption and merges line by line.
+A results file has one JSON object per line, so that it survives an interruption.
 """
 
 import subprocess
-from collections.abc import Generator, Iterable
+from collections.abc import Container, Generator, Iterable
 from pathlib import Path
 from typing import Literal
 
@@ -49,19 +49,24 @@ def current_commit(root: Path = ROOT) -> str:
     return done.stdout[:12]
 
 
-def extension_state(name: str, here: Iterable[Result], recorded: Iterable[Result]) -> str:
-    """Describe the strongest evidence that an extension works, given this host's results and the committed ones."""
-    local = [result for result in here if name in result.extensions]
-    remote = [result for result in recorded if name in result.extensions]
-    for results, place in ((local, "here"), (remote, "in the release check")):
-        if any(result.outcome == "failed" for result in results):
-            return f"failed {place}"
-        if any(result.outcome == "passed" and not result.stand_in for result in results):
-            return f"passed {place}"
-    for result in (*local, *remote):
-        if result.outcome == "passed":
-            return f"tested against a stand-in only ({result.stand_in})"
-    return "not verified: skipped here" if local else "not verified: not run here"
+def extension_state(name: str, here: Iterable[Result], verified_for_release: Container[str]) -> str:
+    """Describe the strongest evidence that an extension works.
+
+    Args:
+        here: The results of this host's tests.
+        verified_for_release: The extensions that the summary of the release check lists.
+    """
+    results = [result for result in here if name in result.extensions]
+    passed = [result for result in results if result.outcome == "passed"]
+    if any(result.outcome == "failed" for result in results):
+        return "failed here"
+    if any(not result.stand_in for result in passed):
+        return "passed here"
+    if name in verified_for_release:
+        return "passed in the release check"
+    if passed:
+        return f"tested against a stand-in only ({passed[0].stand_in})"
+    return "not verified: skipped here" if results else "not verified: not run here"
 
 
 class ResultRecorder:

@@ -1,1 +1,1 @@
-"""The release check: its parts, their records and its command line."""
+"""The release check: its parts, their results, its summary and its command line."""

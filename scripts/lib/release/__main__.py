@@ -6,14 +6,15 @@ import re
 import signal
 import subprocess
 import sys
-from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection
 from functools import cache
+from pathlib import Path
 
 from scripts.lib.release.parts import PARTS, Part, part_of
-from scripts.lib.release.progress import DIRECTORY, Progress
-from scripts.lib.release.runner import STAGES, Runner
-from tests.harness.results import ROOT, Result, current_commit
+from scripts.lib.release.progress import Progress
+from scripts.lib.release.runner import Runner
+from scripts.lib.release.summary import SUMMARY, read_summary, summarize, write_summary
+from tests.harness.results import current_commit
 
 
 @cache
@@ -31,58 +32,51 @@ def _tests_of(part: Part) -> list[str]:
     return [*tests, *part.commands]
 
 
-def sync(records: Collection[Progress], tests_of: Callable[[Part], list[str]] = _tests_of) -> None:
-    """Make the records list exactly the tests that exist. A test that has changed its part keeps its result."""
-    known = {test: result for record in records for test, result in record.results.items()}
-    wanted = {record: tests_of(record.part) for record in records}  # A failure here must leave all records alone.
-    for record, tests in wanted.items():
-        record.set_tests(tests, known)
+def check(chosen: Collection[Progress], runner: Runner, *, only: str = "", again: bool = False) -> bool:
+    """Run the pending tests of some parts.
 
+    Args:
+        only: Regular expression that selects tests by their ID.
+        again: Discard the results of the selected tests first.
 
-def report(records: Collection[Progress]) -> Iterator[str]:
-    """Yield a line for each part, and the time that the parts take by their recorded durations."""
-    total, outdated, unknown = Counter[str](), Counter[str](), Counter[str]()
-    for record in records:
-        lane = record.part.lane
-        results = record.results.values()
-        seconds = round(sum(result.seconds for result in results))
-        total[lane] += seconds
-        outdated[lane] += round(sum(result.seconds for result in results if not record.is_current(result)))
-        unknown[lane] += sum(result.outcome == "not run" for result in results)
-        yield f"{record.name:13}{lane:6}{seconds / 60:4.0f} min  {record.part.summary}: {record.describe()}"
-    for name, seconds in total.items():
-        yield f"Lane {name}: {seconds / 60:.0f} min, and {unknown[name]} tests without a recorded duration"
-    yield f"Expected wall time: {_hours(total):.1f} hours in all, {_hours(outdated):.1f} for what is out of date"
-
-
-def _hours(seconds_by_lane: Counter[str]) -> float:
-    return sum(max(seconds_by_lane[lane] for lane in lanes) for lanes in STAGES) / 3600
-
-
-def _selected(record: Progress, options: argparse.Namespace) -> list[Result]:
-    results = [result for result in record.results.values() if re.search(options.only, result.test)]
-    return [result for result in results if not options.missing or result.outcome in ("failed", "not run")]
-
-
-def _check(records: Collection[Progress], options: argparse.Namespace) -> bool:
-    """Run the pending tests of some parts. Return whether the selected tests have now all succeeded."""
-    runner = Runner(current_commit(), ROOT / ".test-results/release")
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGALRM):
-        signal.signal(number, runner.interrupt)
-    signal.alarm(options.minutes * 60)
-    pending = {
-        record: [result.test for result in _selected(record, options) if options.again or not record.is_current(result)]
-        for record in records
-    }
+    Returns:
+        Whether all selected tests have succeeded, in this run or an earlier one.
+    """
+    selected = {progress: [test for test in progress.results if re.search(only, test)] for progress in chosen}
+    if not any(selected.values()):
+        sys.exit(f'No test of these parts matches "{only}". Their IDs are in .test-results/release/PART.jsonl')
+    pending = {}
+    for progress, tests in selected.items():
+        if again:
+            progress.forget(tests)
+        pending[progress] = [test for test in tests if progress.is_pending(test, runner.commit)]
     succeeded = runner.run(pending)
-    outcomes = {result.outcome for record in records for result in _selected(record, options)}
+    outcomes = {progress.results[test].outcome for progress, tests in selected.items() for test in tests}
     return succeeded and outcomes <= {"passed", "skipped"}
+
+
+def update_summary(chosen: Collection[Progress], path: Path = SUMMARY) -> None:
+    """Replace the rows of the complete parts. An unfinished part keeps the row of its last complete run."""
+    rows = {progress.name: summarize(progress.results.values()) for progress in chosen if progress.is_complete()}
+    write_summary(read_summary(path) | rows, path)
+
+
+def _print_progress(chosen: Collection[Progress]) -> None:
+    """Print a line for each part, with its duration according to the summary, and then the failed tests."""
+    minutes = {name: row.minutes for name, row in read_summary().items()}
+    for progress in chosen:
+        columns = f"{progress.name:13}{progress.part.lane:6}{minutes.get(progress.name, '?'):>4} min"
+        print(f"{columns}  {progress.part.summary}: {progress.describe()}")
+    for progress in chosen:
+        for result in progress.results.values():
+            if result.outcome == "failed":
+                print(f"[{progress.name}] failed at {result.commit[:8]}: {result.test}")
 
 
 def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="scripts/release-check", description=__doc__)
     parser.add_argument("parts", nargs="*", default=list(PARTS), metavar="PART", help=", ".join(PARTS))
-    for flag in ("--list", "--sync", "--missing", "--again"):
+    for flag in ("--list", "--again"):
         parser.add_argument(flag, action="store_true")
     parser.add_argument("--only", default="", metavar="REGEX")
     parser.add_argument("--minutes", type=int, default=0)
@@ -94,15 +88,21 @@ def _parse_arguments() -> argparse.Namespace:
 
 def main() -> int:
     options = _parse_arguments()
-    runs = not options.list and not options.sync
-    if runs and subprocess.check_output(["git", "status", "--porcelain", "--", f":!{DIRECTORY}"]):
+    chosen = [Progress(name, PARTS[name]) for name in dict.fromkeys(options.parts)]
+    if options.list:
+        _print_progress(chosen)
+        return 0
+    if subprocess.check_output(["git", "status", "--porcelain", "--", f":!{SUMMARY}"]):
         sys.exit("Cannot record results for a commit: the working tree has changes. Commit them first")
-    records = {name: Progress(name, part) for name, part in PARTS.items()}
-    if runs or options.sync:
-        sync(records.values())
-    chosen = [records[name] for name in options.parts]
-    succeeded = _check(chosen, options) if runs else True
-    print(*report(chosen), sep="\n")
+    for progress in chosen:
+        progress.set_tests(_tests_of(progress.part))
+    runner = Runner(current_commit())
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGALRM):
+        signal.signal(number, runner.interrupt)
+    signal.alarm(options.minutes * 60)
+    succeeded = check(chosen, runner, only=options.only, again=options.again)
+    update_summary(chosen)
+    _print_progress(chosen)
     return 0 if succeeded else 1
 
 

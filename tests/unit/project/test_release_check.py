@@ -1,6 +1,5 @@
-"""scripts/release-check: what its parts cover, what its records keep, and how its lanes run."""
+"""scripts/release-check: which tests a run repeats, what its summary says, and how its lanes run."""
 
-import subprocess
 import sys
 import threading
 import time
@@ -9,98 +8,102 @@ from pathlib import Path
 
 import pytest
 
-from scripts.lib.release.__main__ import report, sync
-from scripts.lib.release.parts import LEFT_TO_CI, PARTS, PRODUCT, Lane, Part
-from scripts.lib.release.progress import DIRECTORY, Progress
+from scripts.lib.release.__main__ import check, update_summary
+from scripts.lib.release.parts import PARTS, Lane, Part
+from scripts.lib.release.progress import Progress
 from scripts.lib.release.runner import Runner
-from tests.harness.results import ROOT, Result, current_commit
+from scripts.lib.release.summary import SUMMARY, Row, read_summary, summarize, write_summary
+from tests.harness.results import ROOT, Result
 
 COMMIT = "0123456789ab"
-PART = Part("sample", ("code",), short_set="short")
-
-
-def tracked(*pathspecs: str) -> set[str]:
-    if not current_commit():
-        pytest.skip("this clone lacks the history")
-    return set(subprocess.check_output(["git", "ls-files", "--", *pathspecs], cwd=ROOT, text=True).splitlines())
-
-
-def test_every_pathspec_matches_a_file() -> None:
-    pathspecs = {*LEFT_TO_CI, *(pathspec for part in PARTS.values() for pathspec in part.covers)}
-    assert [pathspec for pathspec in sorted(pathspecs) if not tracked(pathspec.removeprefix(":!"))] == []
-
-
-def test_every_product_file_is_covered_by_a_part_about_it_or_left_to_ci() -> None:
-    covered = tracked(*(pathspec for part in PARTS.values() if part.covers != PRODUCT for pathspec in part.covers))
-    assert tracked(*PRODUCT, ":!*.md") - covered - tracked(*LEFT_TO_CI) == set()
-    assert tracked(*LEFT_TO_CI) & covered == set()
-
-
-def test_every_record_has_a_part_and_every_lab_part_a_short_set() -> None:
-    assert {path.stem for path in (ROOT / DIRECTORY).glob("*.jsonl")} == set(PARTS)
-    for name, part in PARTS.items():
-        if part.lane == "lab" or part.short_set:
-            assert any(map(part.is_in_short_set, Progress(name, part).results)), name
+FIX = "fedcba987654"
+PART = Part("sample")
 
 
 def test_every_check_script_is_run() -> None:
     commands = [line for part in PARTS.values() for line in (*part.commands, *part.runner)]
     run = {line.split()[0] for line in commands}
-    assert tracked("scripts/checks") - run == {"scripts/checks/coverage"}  # It measures, but cannot fail a release.
+    scripts = {f"scripts/checks/{path.name}" for path in (ROOT / "scripts/checks").iterdir()}
+    assert scripts - run == {"scripts/checks/coverage"}  # It measures, but cannot fail a release.
 
 
-@pytest.fixture
-def repository(tmp_path: Path) -> Path:
-    (tmp_path / "tests").mkdir()
-    (tmp_path / "node").mkdir()
-    for name in ("code", "node/other.py", "node/DESIGN.md", "manual", "tests/a.py", "tests/b.py"):
-        (tmp_path / name).touch()
-    commands = "git init -q && git add . && git -c user.name=a -c user.email=a@example.org commit -qm first"
-    subprocess.run(["sh", "-c", commands], cwd=tmp_path, check=True)
-    return tmp_path
+def test_committed_summary_is_as_the_check_writes_it(tmp_path: Path) -> None:
+    write_summary(read_summary(), tmp_path / "summary.md")
+    assert (tmp_path / "summary.md").read_text() == SUMMARY.read_text()
 
 
-@pytest.mark.parametrize(
-    ("changed", "outdated"),
-    [
-        ("code", "short long"),
-        ("tests/a.py", "short long"),
-        ("node/other.py", "short"),
-        ("node/DESIGN.md", ""),
-        ("manual", ""),
-        ("tests/b.py", ""),
-    ],
-)
-def test_result_is_outdated_by_its_code_and_its_test(repository: Path, changed: str, outdated: str) -> None:
-    (repository / changed).write_text("changed")
-    record = Progress("part", PART, repository)
-    for name in ("short", "long"):
-        result = Result(f"tests/a.py::test_{name}", "passed", current_commit(repository))
-        assert record.is_current(result) == (name not in outdated)
+def test_row_names_every_commit_and_only_verified_extensions() -> None:
+    results = [
+        Result("a", "passed", COMMIT, 100, ["real", "broken"]),
+        Result("b", "passed", COMMIT, 20, ["faked"], stand_in="MAAS"),
+        Result("c", "skipped", COMMIT, 0, ["skipped"]),
+        Result("d", "failed", FIX, 60, ["broken"]),
+    ]
+    assert summarize(results) == Row(2, 1, 1, 3, "01234567 (3), fedcba98 (1)", ("real",))
+    assert summarize(results[:2]).commits == "01234567"
 
 
-def test_sync_keeps_results_across_parts_and_invents_none(repository: Path) -> None:
-    first = Progress("first", PART, repository)
-    second = Progress("second", replace(PART, summary="second"), repository)
-    for test in ("kept", "moved", "deleted"):
-        first.add(Result(test, "passed", COMMIT, 7))
-    sync([first, second], lambda part: ["kept", "new"] if part is PART else ["moved"])
-    expected = "1 passed, 1 not run; 1 older than the code, from 01234567 (unknown commit)"
-    assert Progress("first", PART, repository).describe() == expected
-    assert Progress("second", PART, repository).results == {"moved": Result("moved", "passed", COMMIT, 7)}
+def test_total_is_the_longer_lane_and_what_runs_alone(tmp_path: Path) -> None:
+    minutes = {"zfs": 120, "lvm": 60, "ui": 150, "load": 30, "deleted-part": 600}
+    rows = {name: Row(1, 0, 0, duration, "01234567", ()) for name, duration in minutes.items()}
+    write_summary(rows, tmp_path / "summary.md")
+    assert "add up to 3.5 hours" in (tmp_path / "summary.md").read_text()
 
 
-def test_wall_time_is_that_of_the_longer_lane_and_what_runs_alone(repository: Path) -> None:
-    lab = Progress("zfs", replace(PART, runner=PARTS["zfs"].runner), repository)
-    host = Progress("host", PART, repository)
-    alone = Progress("load", replace(PART, needs_idle_host=True), repository)
-    lab.add(Result("current", "passed", current_commit(repository), 3 * 3600))
-    host.add(Result("old", "passed", COMMIT, 3600))
-    host.add(Result("new", "not run"))
-    alone.add(Result("old", "passed", COMMIT, 1800))
-    lines = list(report([lab, host, alone]))
-    assert "Lane host: 60 min, and 1 tests without a recorded duration" in lines
-    assert lines[-1] == "Expected wall time: 3.5 hours in all, 1.5 for what is out of date"
+def test_only_a_complete_part_replaces_its_row(tmp_path: Path) -> None:
+    path = tmp_path / "summary.md"
+    old = Row(5, 0, 1, 9, "01234567", ("first", "second"))
+    write_summary(dict.fromkeys(("zfs", "lvm", "ceph"), old), path)
+    complete = Progress("zfs", PART, tmp_path)
+    unfinished = Progress("lvm", PART, tmp_path)
+    unfinished.set_tests(["a", "b"])
+    for progress in (complete, unfinished):
+        progress.add(Result("a", "passed", FIX, 60, ["first"]))
+    update_summary([complete, unfinished], path)
+    assert read_summary(path) == {"zfs": Row(1, 0, 0, 1, "fedcba98", ("first",)), "lvm": old, "ceph": old}
+
+
+def test_new_list_of_tests_keeps_results_and_invents_none(tmp_path: Path) -> None:
+    progress = Progress("part", PART, tmp_path)
+    for test in ("kept", "deleted"):
+        progress.add(Result(test, "passed", COMMIT, 7))
+    progress.set_tests(["kept", "new"])
+    expected = {"kept": Result("kept", "passed", COMMIT, 7), "new": Result("new", "not run")}
+    assert Progress("part", PART, tmp_path).results == expected
+
+
+def run_check(directory: Path, runner: Runner, *, only: str = "", again: bool = False) -> tuple[bool, str]:
+    """Check a part with the tests `a`, `b` and `c`. Return the verdict and the names of the tests that ran.
+
+    A test fails while the directory has a file such as `b.broken`.
+    """
+    trace = directory / "trace"
+    trace.write_text("")
+    commands = tuple(f"printf {name} >> {trace}; test ! -e {directory}/{name}.broken" for name in "abc")
+    progress = Progress("part", replace(PART, commands=commands), directory)
+    progress.set_tests(commands)
+    return check([progress], runner, only=only, again=again), trace.read_text()
+
+
+def test_only_a_failed_test_is_repeated_and_only_after_a_fix(tmp_path: Path) -> None:
+    (tmp_path / "b.broken").touch()
+    assert run_check(tmp_path, Runner(COMMIT)) == (False, "abc")
+    (tmp_path / "b.broken").unlink()
+    assert run_check(tmp_path, Runner(COMMIT)) == (False, "")
+    assert run_check(tmp_path, Runner(FIX)) == (True, "b")
+
+
+def test_chosen_tests_are_repeated_even_after_an_interruption(tmp_path: Path) -> None:
+    assert run_check(tmp_path, Runner(COMMIT)) == (True, "abc")
+    interrupted = Runner(FIX)
+    interrupted.interrupt()
+    assert run_check(tmp_path, interrupted, only="printf [ac]", again=True) == (False, "")
+    assert run_check(tmp_path, Runner(FIX)) == (True, "ac")
+
+
+def test_selection_without_tests_is_not_a_success(tmp_path: Path) -> None:
+    with pytest.raises(SystemExit, match="No test of these parts matches"):
+        run_check(tmp_path, Runner(COMMIT), only="misspelled")
 
 
 def test_killed_run_keeps_its_results_and_a_skip_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -115,9 +118,9 @@ def test_killed_run_keeps_its_results_and_a_skip_fails(tmp_path: Path, monkeypat
     expected = {f"tests/harness/sample_outcomes.py::test_{name}": outcome for name, outcome in outcomes.items()}
     expected |= {"true": "passed", "false": "failed"}
     part = replace(PART, runner=(sys.executable, "-m", "pytest"), commands=("true", "false"))
-    record = Progress("part", part, tmp_path)
-    record.set_tests(expected, {})
-    assert not Runner(COMMIT, tmp_path).run({record: list(expected)})
+    progress = Progress("part", part, tmp_path)
+    progress.set_tests(expected)
+    assert not Runner(COMMIT).run({progress: list(expected)})
     saved = Progress("part", part, tmp_path).results
     assert {test: result.outcome for test, result in saved.items()} == expected
     assert {result.commit for result in saved.values() if result.outcome != "not run"} == {COMMIT}
@@ -142,12 +145,12 @@ def test_lanes_run_side_by_side_and_their_parts_in_turn(tmp_path: Path) -> None:
         ("lab", "test -e met && touch lab-done"),
         ("host", "touch host; until test -e lab; do sleep 0.01; done; touch host-done"),
     )
-    assert Runner(COMMIT, tmp_path).run(pending)
+    assert Runner(COMMIT).run(pending)
 
 
 def test_only_a_failing_command_shows_its_output(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     pending = parts_with(tmp_path, ("lab", "echo noise"), ("host", "echo cause >&2; false"))
-    assert not Runner(COMMIT, tmp_path).run(pending)
+    assert not Runner(COMMIT).run(pending)
     lines = capsys.readouterr().out.splitlines()
     assert "[1] cause" in lines and "[0] noise" not in lines
     assert (tmp_path / "0.log").read_text() == "noise\n"
@@ -158,7 +161,7 @@ def test_interruption_ends_both_lanes_and_records_no_outcome_that_it_caused(tmp_
     program = "import signal, sys; signal.signal(2, signal.SIG_DFL); open(sys.argv[1], 'w'); signal.pause()"
     wait = f'exec {sys.executable} -c "{program}"'
     pending = parts_with(tmp_path, ("lab", "true"), ("lab", f"{wait} lab"), ("host", f"{wait} host"), ("host", "true"))
-    runner = Runner(COMMIT, tmp_path)
+    runner = Runner(COMMIT)
 
     def interrupt_when_both_run() -> None:
         while not all((tmp_path / name).exists() for name in ("lab", "host")):
@@ -167,4 +170,4 @@ def test_interruption_ends_both_lanes_and_records_no_outcome_that_it_caused(tmp_
 
     threading.Thread(target=interrupt_when_both_run, daemon=True).start()
     assert not runner.run(pending)
-    assert [len(Progress(record.name, PART, tmp_path).results) for record in pending] == [1, 0, 0, 0]
+    assert [len(Progress(progress.name, PART, tmp_path).results) for progress in pending] == [1, 0, 0, 0]

@@ -46,8 +46,7 @@ def test_states_follow_the_results_of_a_strict_run(tmp_path: Path) -> None:
     ]
 
 
-def test_recorded_result_counts_unless_the_test_fails_here() -> None:
-    recorded = [Result("test", "passed", extensions=["zfs"])]
+def test_release_check_counts_unless_the_test_fails_here() -> None:
     skipped = Result("test", "skipped", extensions=["zfs"])
-    assert extension_state("zfs", [skipped], recorded) == "passed in the release check"
-    assert extension_state("zfs", [Result("test", "failed", extensions=["zfs"])], recorded) == "failed here"
+    assert extension_state("zfs", [skipped], {"zfs"}) == "passed in the release check"
+    assert extension_state("zfs", [Result("test", "failed", extensions=["zfs"])], {"zfs"}) == "failed here"
