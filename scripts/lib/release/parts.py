@@ -7,7 +7,7 @@ from typing import Literal
 from tests.harness.results import ROOT
 
 _PASSING_SUITES = (ROOT / "tests/compat/passing-suites.txt").read_text().split()
-"""The functions of LXD's suite that must pass. tests/bench/results says why each of the others cannot."""
+"""The functions of LXD's suite that must pass. tests/bench/results/2026-12-suites.md says why the others cannot."""
 _PASSING_INCUS_SUITES = (ROOT / "tests/compat/passing-incus-suites.txt").read_text().splitlines()
 """The functions of Incus's suite that must pass, each as `DRIVER FUNCTION`."""
 _LONG = "release and not lab"
