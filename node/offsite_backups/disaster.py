@@ -1,8 +1,8 @@
 """Recover a whole cluster from a repository, on a newly installed server.
 
-The saved database is restored like any other (`cluster_admin/restore.py`), with a record that pauses whatever could disturb
-the old cluster. The workloads then come back through ordinary restores, which `lxd-node backup recover` requests one by
-one. There is no journal: a step is done if its object exists.
+The saved database is restored like any other (`cluster_admin/restore.py`), with a record that pauses whatever could
+disturb the old cluster. The workloads then come back through ordinary restores, which `lxd-node backup recover`
+requests one by one. There is no journal: a step is done if its object exists.
 """
 
 import math
