@@ -4,6 +4,7 @@ import time
 from collections.abc import Iterator
 
 from lxdnode.node.acme import lego
+from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.records.acme import ACME_ACCOUNTS, ACME_CERTIFICATES, CURRENT
 from lxdnode.node.settings import acme
@@ -14,7 +15,7 @@ def check_acme(context: Context) -> Iterator[Finding]:
     if (settings := acme.read(context.view)) is None:
         return
     if not lego.is_installed():
-        yield Finding("ACME client is missing", "moderate", lego.MISSING, lego.INSTALL)
+        yield Finding(FindingType.ACME_CLIENT_MISSING, "moderate", lego.MISSING, lego.INSTALL)
     account = context.view.get(ACME_ACCOUNTS, CURRENT)
     if account is None or not account.error:
         return
@@ -25,7 +26,7 @@ def check_acme(context: Context) -> Iterator[Finding]:
         is_urgent = time.time() > (current.renew_at + current.expires_at) / 2
     fix = "Check the acme.provider keys" if settings.provider else f"The CA must reach port 80 of {settings.domain}"
     yield Finding(
-        "Unable to update cluster certificate",
+        FindingType.ACME_RENEWAL_FAILED,
         "high" if is_urgent else "moderate",
         message,
         f"{fix}. The next attempt is at {_minute(account.retry_at)}, or when an acme.* key changes",

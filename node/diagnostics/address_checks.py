@@ -1,5 +1,6 @@
 """Diagnostic checks of the external addresses of overlays."""
 
+from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding, Skip
 from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.networks import port_addresses
@@ -12,20 +13,20 @@ from lxdnode.node.store.tables import View
 
 _MOVE = 'Fix that cause, or move the address with "lxd-node address move {address}"'
 _FINDINGS: dict[Problem, tuple[str, Severity, str]] = {
-    Problem.DOWN: ("External address is down", "high", _MOVE),
-    Problem.NO_FAILOVER: ("External address cannot fail over", "moderate", _MOVE),
+    Problem.DOWN: (FindingType.ADDRESS_DOWN, "high", _MOVE),
+    Problem.NO_FAILOVER: (FindingType.ADDRESS_NO_FAILOVER, "moderate", _MOVE),
     Problem.LOST_BACKENDS: (
-        "External address does not reach some backends",
+        FindingType.ADDRESS_LOST_BACKENDS,
         "high",
         'Repair the network between those members, or move the address with "lxd-node address move {address}"',
     ),
     Problem.SILENT_GATEWAY: (
-        "Gateway of an external address does not answer",
+        FindingType.ADDRESS_SILENT_GATEWAY,
         "high",
         "Check the router, and the members' default routes. Clients beyond the LAN may not be served",
     ),
     Problem.NO_GATEWAY: (
-        "External address has no gateway to probe",
+        FindingType.ADDRESS_NO_GATEWAY,
         "low",
         "Give the members a default route on that interface, with a higher metric if they have another",
     ),
@@ -58,7 +59,7 @@ async def check_external_addresses(context: Context) -> list[Finding]:
             findings.append(finding)
         if vacant := _vacant_targets(context.view, service):
             finding = Finding(
-                "External address has a target without an instance",
+                FindingType.ADDRESS_TARGET_VACANT,
                 "low",
                 f'External address {service.address} leads to {vacant[0]}, which no NIC on "{network}" has',
                 'Change the target to an address from "lxc network list-leases", or set this one on a NIC',

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.restic.repository import program
+from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.offsite_backups import targets
 from lxdnode.node.offsite_backups.coverage import Coverage
@@ -14,7 +15,7 @@ from lxdnode.node.store.tables import View
 
 _STATUS = '"lxd-node backup status" shows the state of all objects'
 _MAX_NAMED = 10
-_PROBLEMS = {"Failed": "Backup has failed", "Overdue": "Backup is overdue"}
+_PROBLEMS = {"Failed": FindingType.BACKUP_FAILED, "Overdue": FindingType.BACKUP_OVERDUE}
 
 
 async def check_backups(context: Context) -> list[Finding]:
@@ -41,7 +42,9 @@ def _finding(target: str, state: str, group: list[Coverage], subject: str) -> Fi
     names = ", ".join(labels) + (f" and {len(group) - len(labels)} more" if len(group) > len(labels) else "")
     if not target:
         message = f"{SCHEDULE} is set for {names}, but there is no backup target"
-        return Finding("No backup target", "moderate", message, "Run: lxd-node backup target add", cluster_wide=True)
+        return Finding(
+            FindingType.NO_BACKUP_TARGET, "moderate", message, "Run: lxd-node backup target add", cluster_wide=True
+        )
     message = f'The backups of {names} on target "{target}" are not up to date. {without_output(group[0].message)}'
     remedy = f'Fix that cause, and run "lxd-node backup run". {_STATUS}'
     return Finding(_PROBLEMS[state], "high", message, remedy, subject, targets.target_url(target), cluster_wide=True)
@@ -52,19 +55,19 @@ def _targets(view: View) -> Iterator[Finding]:
         try:
             program()
         except DriverError as error:
-            yield Finding("restic is not installed", "high", "This member cannot make or restore backups", str(error))
+            yield Finding(FindingType.RESTIC_MISSING, "high", "This member cannot make or restore backups", str(error))
     if is_paused(view):
         message = "This cluster was recovered from backups. Its backups, autostart and external addresses are paused"
         remedy = "When the old cluster is gone, run: lxd-node backup recover --old-cluster-is-gone"
-        yield Finding("Disaster recovery is not confirmed", "moderate", message, remedy, cluster_wide=True)
+        yield Finding(FindingType.RECOVERY_NOT_CONFIRMED, "moderate", message, remedy, cluster_wide=True)
     for id, target in view.all(TARGETS):
         state = targets.state_of(view, id)
         about = (target.name, targets.target_url(target.name))
         if state.damage:
             message = f'Backup target "{target.name}": {state.damage}'
             remedy = 'Back up to another target now, and see "A damaged repository" in the manual'
-            yield Finding("Backup repository is damaged", "high", message, remedy, *about, cluster_wide=True)
+            yield Finding(FindingType.BACKUP_REPOSITORY_DAMAGED, "high", message, remedy, *about, cluster_wide=True)
         if failure := targets.maintenance_error(target, state):
             message = f"The last verification or pruning has failed: {failure}"
             remedy = f'Fix that cause, and run "lxd-node backup target verify {target.name}" or "prune {target.name}"'
-            yield Finding("Backup maintenance has failed", "moderate", message, remedy, *about, cluster_wide=True)
+            yield Finding(FindingType.BACKUP_MAINTENANCE_FAILED, "moderate", message, remedy, *about, cluster_wide=True)

@@ -28,6 +28,7 @@ from lxdnode.node.diagnostics import (
     task_checks,
     vm_checks,
 )
+from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding, Report, Skip
 from lxdnode.node.errors import error_message, is_internal_error
 from lxdnode.node.records.members import is_witness
@@ -112,7 +113,7 @@ async def run_check(name: str, context: Context) -> Outcome:
         if is_internal_error(error):
             logger.exception("diagnostic check failed", check=name)
         message = f"The {name} check failed: {error_message(error)}"
-        finding = Finding("Health check failed", "moderate", message, _FAILURE_REMEDIES.get(name, _RETRY), name)
+        finding = Finding(FindingType.CHECK_FAILED, "moderate", message, _FAILURE_REMEDIES.get(name, _RETRY), name)
         return Outcome([finding], error_message(error))
 
 
@@ -147,7 +148,7 @@ def check_without_daemon(directory: Path, error: str) -> Report:
         error: Why the daemon could not be asked.
     """
     remedy = "Fix the other findings and run: systemctl restart lxd-node. Its log is in: journalctl -u lxd-node"
-    findings = [Finding("Daemon is not responding", "high", error, remedy, check="daemon")]
+    findings = [Finding(FindingType.DAEMON_NOT_RESPONDING, "high", error, remedy, check="daemon")]
     state, member = State(), 0
     if (directory / "raft").exists():
         try:
@@ -160,7 +161,7 @@ def check_without_daemon(directory: Path, error: str) -> Report:
                 else "Start lxd-node: a cluster member fetches a new copy. Otherwise use: lxd-node cluster restore"
             )
             message = f"The database in {directory}/raft cannot be read: {failure}"
-            findings.append(Finding("Database is unreadable", "high", message, remedy, check="daemon"))
+            findings.append(Finding(FindingType.DATABASE_UNREADABLE, "high", message, remedy, check="daemon"))
     report = trio.run(_run_all, Context(directory, View(state), member))
     report.findings[:0] = findings
     return report

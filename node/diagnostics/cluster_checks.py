@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from lxdnode.node.cluster_admin.health import skewed_clocks
+from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.failover import status as failover_status
 from lxdnode.node.instances import failover_policy
@@ -12,7 +13,7 @@ from lxdnode.node.members.members import BLOCKED, OFFLINE, Members, daemon_versi
 from lxdnode.node.records.certificates import TABLES
 from lxdnode.node.records.instances import INSTANCES, STOPPED, Expanded, expand
 from lxdnode.node.records.members import settings_of
-from lxdnode.node.records.notifications import NO_QUORUM, NO_QUORUM_REMEDY, Severity
+from lxdnode.node.records.notifications import NO_QUORUM_REMEDY, Severity
 from lxdnode.node.records.schema_version import UPGRADE_TOGETHER
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.store.tables import View
@@ -20,14 +21,13 @@ from lxdnode.node.tls import keypair
 
 _MEMBERS_URL = "/1.0/cluster/members"
 _MAX_NAMED = 30
-_OUTDATED = "Outdated cluster member"
 
 
 async def check_members(context: Context) -> list[Finding]:
     """Check that all members are online and up to date, and that the cluster has quorum."""
     node, view = context.require_daemon().node, context.view
     if reason := node.store.exclusion_reason:
-        return [Finding("Excluded from the cluster", "high", reason, "See the manual's page on recovery")]
+        return [Finding(FindingType.MEMBER_EXCLUDED, "high", reason, "See the manual's page on recovery")]
     findings = []
     if missing := [member_db.name_of(view, number) for number in node.log.status().missing]:
         message = f"The cluster cannot commit changes without these voters: {', '.join(missing)}"
@@ -35,7 +35,7 @@ async def check_members(context: Context) -> list[Finding]:
         is_fenced = bool(protected and failover_policy.threshold(view))
         if is_fenced:
             message += f". After {HEALING_THRESHOLD}, that stops the protected instances: {_names(protected)}"
-        findings.append(Finding(NO_QUORUM, "high", message, NO_QUORUM_REMEDY, is_outage=is_fenced))
+        findings.append(Finding(FindingType.NO_QUORUM, "high", message, NO_QUORUM_REMEDY, is_outage=is_fenced))
     ages, reports = node.log.liveness(), node.log.reports()
     threshold = node.settings.number("cluster.offline_threshold")
     for member in member_db.members(view):
@@ -43,17 +43,19 @@ async def check_members(context: Context) -> list[Finding]:
         url = f"{_MEMBERS_URL}/{name}"
         if member.number in node.store.unreleased_members and member.number not in node.members.reachable():
             message = f"Member {name} is refused: it runs a development version from before release 0.1.0"
-            findings.append(Finding(_OUTDATED, "high", message, UPGRADE_TOGETHER, name, url, cluster_wide=True))
+            findings.append(
+                Finding(FindingType.MEMBER_OUTDATED, "high", message, UPGRADE_TOGETHER, name, url, cluster_wide=True)
+            )
             continue
         instances = ""
         if status.status == OFFLINE and member.number != context.member:
             instances = await instances_at_stake(view, member.number, node.members)
-            type = "Offline cluster member"
+            type = FindingType.MEMBER_OFFLINE
             remedy = f"Start lxd-node on {name}, and check that {member.address} is reachable"
             if not missing:  # A removal needs a quorum.
                 remedy += f". If it is lost for good, run: lxd-node cluster remove {name} --force"
         elif status.status == BLOCKED:
-            type, remedy = _OUTDATED, f"Upgrade lxd-node on {name} and restart it"
+            type, remedy = FindingType.MEMBER_OUTDATED, f"Upgrade lxd-node on {name} and restart it"
         else:
             continue
         message = f"Member {name} is {status.status.lower()}: {status.message}" + (instances and f". {instances}")
@@ -97,7 +99,7 @@ async def check_clocks(context: Context) -> list[Finding]:
     """Check that the members' clocks agree with the leader's."""
     return [
         Finding(
-            "Time skew detected between leader and local",
+            FindingType.CLOCK_SKEW,
             "low",
             f"The clock of member {name} is {skew} the leader's",
             "Synchronize the clocks of all members, for example with: timedatectl set-ntp true",
@@ -124,17 +126,23 @@ def check_certificates(context: Context) -> Iterator[Finding]:
             continue
         except ValueError:
             message = f"{path} does not contain a valid certificate"
-            yield Finding("Invalid certificate", "high", message, "Restore the file from a backup", file)
+            yield Finding(FindingType.CERTIFICATE_INVALID, "high", message, "Restore the file from a backup", file)
             continue
         if state != keypair.VALID:
             message, is_expired = f"Certificate {path} {_describe(state)}", state == "expired"
             yield Finding(
-                "Certificate expiry", "high" if is_expired else "moderate", message, remedy, file, "", cluster_wide
+                FindingType.CERTIFICATE_EXPIRY,
+                "high" if is_expired else "moderate",
+                message,
+                remedy,
+                file,
+                "",
+                cluster_wide,
             )
     for fingerprint, trusted in (one for table in TABLES.values() for one in context.view.all(table)):
         if (state := keypair.validity(trusted.certificate)) != keypair.VALID:
             yield Finding(
-                "Certificate expiry",
+                FindingType.CERTIFICATE_EXPIRY,
                 "low",
                 f'The certificate of trusted client "{trusted.name}" {_describe(state)}',
                 f"Give the client a new certificate, and run: lxc config trust remove {fingerprint[:12]}",

@@ -4,6 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 
+from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding, Skip
 from lxdnode.node.failover import copies, status
 from lxdnode.node.failover.leftovers import Located
@@ -27,7 +28,7 @@ async def check_failover(context: Context) -> list[Finding]:
     findings = [*_instances(context, failover), *_recent_failovers(context), *_diverged_data(context)]
     if failover.lease.error:
         message = f"This member's protected instances are at risk: {failover.lease.error}"
-        findings.append(Finding("Lease or watchdog problem", "high", message, _REMEDY))
+        findings.append(Finding(FindingType.LEASE_PROBLEM, "high", message, _REMEDY))
     return findings
 
 
@@ -45,11 +46,11 @@ def _instances(context: Context, failover: Failover) -> Iterator[Finding]:
         if current.message == status.NO_REPLICA and id not in stranded and failover.awaits_replica(id):
             continue  # Its first replication is running, and the user has nothing to fix.
         if current.status == "Degraded" and id in own:
-            kind = "Replica is out of date"
+            kind = FindingType.REPLICA_OUT_OF_DATE
         elif current.status == "Unprotected" and id in own | stranded:
-            kind = "Instance cannot fail over"
+            kind = FindingType.CANNOT_FAIL_OVER
         elif id in failing:
-            kind = "Failover error"
+            kind = FindingType.FAILOVER_ERROR
         else:
             continue
         yield Finding(
@@ -93,7 +94,7 @@ def _diverged_data(context: Context) -> Iterator[Finding]:
             message = f'Instance "{name}" has failed over with all of its data. A spare copy of that is {place}'
             remedy = f"It was kept because the new member was offline. Once the instance runs again, run {discard}"
         yield Finding(
-            "Diverged data",
+            FindingType.DIVERGED_DATA,
             "low" if is_spare else "moderate",
             message,
             remedy,
@@ -111,7 +112,7 @@ def unrecorded_diverged_data(orphans: Iterable[Located]) -> list[Finding]:
             groups[suffix] += [] if volume.kind.is_snapshot else [f"{pool}/{volume.path}"]
     return [
         Finding(
-            "Diverged data",
+            FindingType.DIVERGED_DATA,
             "moderate",
             f"This member has volumes named *{suffix}, which may hold the only copy of the last writes before a "
             "failover at that time (UTC)",
@@ -133,7 +134,7 @@ def _recent_failovers(context: Context) -> Iterator[Finding]:
             loss = f"Any writes after {last.lost_since:%F %T} UTC are missing"
             remedy = f"{copies.command('diverged list', instance.project)} shows where they are, if there were some"
         yield Finding(
-            "Instance has failed over",
+            FindingType.FAILED_OVER,
             "moderate" if last.lost_since else "low",
             f'Instance "{instance.qualified_name}" failed over from {last.source} at {last.at:%F %T} UTC, because '
             f"{last.reason}. {loss}",

@@ -7,6 +7,7 @@ from typing import Literal
 import msgspec
 
 from lxdnode.drivers.linux.idmap import Range
+from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.failover.manager import Failover
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.networks.external.problems import LastingProblems
@@ -26,7 +27,7 @@ class Finding(msgspec.Struct, frozen=True):
     """One problem that a check has found.
 
     Attributes:
-        type: Fixed name of the kind of problem. It is LXD's name if LXD has such a warning.
+        type: The title of a `FindingType`.
         remedy: How to fix the problem.
         subject: What has the problem, if several things can. With `type`, it identifies the problem over time.
         entity_url: API URL of the affected object.
@@ -35,6 +36,8 @@ class Finding(msgspec.Struct, frozen=True):
         is_outage: A service is down because of it.
         is_event: It tells of something that has happened. It is notified once, whatever its severity, and its end is
             not. Its `subject` must be unique in the cluster.
+        code: The stable name of its type, such as `instance_down`. By default, it is looked up in `FindingType`. It
+            is a plain string, so that the findings of a member with a newer version can be decoded.
     """
 
     type: str
@@ -47,6 +50,11 @@ class Finding(msgspec.Struct, frozen=True):
     check: str = ""
     is_event: bool = False
     is_outage: bool = False
+    code: str = ""
+
+    def __post_init__(self) -> None:
+        if not self.code:
+            msgspec.structs.force_setattr(self, "code", FindingType(self.type).name.lower())
 
     def get_impact(self) -> Impact:
         """Return whether a service is down, something needs attention, or this is only for information."""

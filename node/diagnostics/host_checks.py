@@ -11,6 +11,7 @@ from lxdnode.drivers.command import install_advice
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.hardware.sysfs import number, text
 from lxdnode.drivers.linux import cgroup, idmap, lxcfs
+from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.records.instances import INSTANCES, STATUS, STOPPED
 
@@ -44,7 +45,7 @@ def check_lxcfs(_context: Context) -> Iterator[Finding]:
         lxcfs.find()
     except OSError as error:
         yield Finding(
-            "lxcfs is unavailable",
+            FindingType.LXCFS_UNAVAILABLE,
             "moderate",
             f"lxcfs is not running at {lxcfs.ROOT} ({error.strerror}), so containers see the host's memory and CPUs",
             "Install lxcfs, or run: systemctl restart lxcfs",
@@ -56,7 +57,7 @@ def check_subordinate_ids(context: Context) -> Iterator[Finding]:
     current = idmap.host_range()
     if current is None:
         yield Finding(
-            "No subordinate IDs",
+            FindingType.SUBORDINATE_IDS_MISSING,
             "high",
             f"/etc/subuid and /etc/subgid do not give root a common range of at least {idmap.MIN_RANGE_SIZE} IDs, so "
             "unprivileged containers cannot start",
@@ -64,7 +65,7 @@ def check_subordinate_ids(context: Context) -> Iterator[Finding]:
         )
     elif context.daemon and context.daemon.id_range != current:
         yield Finding(
-            "Subordinate IDs have changed",
+            FindingType.SUBORDINATE_IDS_CHANGED,
             "moderate",
             "Root's range in /etc/subuid and /etc/subgid has changed since the daemon started",
             "Restore the previous range, or restart lxd-node to use the new one",
@@ -77,7 +78,7 @@ def check_programs(_context: Context) -> Iterator[Finding]:
     for program in (*_PROGRAMS, *apparmor):
         if shutil.which(program) is None:
             message = f"{program} is not installed, or not in PATH"
-            yield Finding("Missing program", "high", message, install_advice(program), program)
+            yield Finding(FindingType.PROGRAM_MISSING, "high", message, install_advice(program), program)
 
 
 def check_kernel(_context: Context) -> Iterator[Finding]:
@@ -86,7 +87,7 @@ def check_kernel(_context: Context) -> Iterator[Finding]:
         for name, option in _NAMESPACES.items():
             if error := _unshare(option):
                 yield Finding(
-                    "Namespaces are unavailable",
+                    FindingType.NAMESPACES_UNAVAILABLE,
                     "high",
                     f"Cannot create {option} namespaces, so containers cannot start ({error})",
                     f"Raise the sysctl user.max_{name}_namespaces. Inside a container, enable nesting for it",
@@ -96,7 +97,7 @@ def check_kernel(_context: Context) -> Iterator[Finding]:
         layout = cgroup.detect()
     except DriverError:
         message = f"No cgroups are mounted at {cgroup.MOUNTS}, so containers cannot start"
-        yield Finding("No cgroups", "high", message, f"Run: mount -t cgroup2 cgroup2 {cgroup.MOUNTS}")
+        yield Finding(FindingType.CGROUPS_MISSING, "high", message, f"Run: mount -t cgroup2 cgroup2 {cgroup.MOUNTS}")
         return
     for controller, (name, key) in _CONTROLLERS.items():
         if layout.version(controller) is None:
@@ -105,6 +106,7 @@ def check_kernel(_context: Context) -> Iterator[Finding]:
                 "low",
                 f"The {controller} cgroup controller is missing, so {key} cannot be enforced",
                 f"Boot with cgroup_enable={controller}. Inside a container, have the controller delegated to it",
+                code="cgroup_controller_missing",  # LXD has a title for each controller.
             )
 
 
@@ -144,7 +146,7 @@ def _key_usage() -> dict[str, tuple[int, int]]:
 
 def _low_limit(name: str, message: str, value: int) -> Finding:
     remedy = f"Run: sysctl -w {name}={value}, and add the setting to a file in /etc/sysctl.d"
-    return Finding("Kernel limit is too low", "moderate", message, remedy, name)
+    return Finding(FindingType.KERNEL_LIMIT_TOO_LOW, "moderate", message, remedy, name)
 
 
 def _sysctl(name: str) -> int:

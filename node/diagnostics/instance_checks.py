@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 
 from lxdnode.drivers.instance_exit import OUT_OF_MEMORY
+from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.instances import failover_policy, failures
 from lxdnode.node.machinery.tasks import Task
@@ -26,16 +27,18 @@ from lxdnode.node.records.projects import project_flag
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
 
-_RESTARTING = "Instance keeps restarting"
-_DOWN = "Instance is down"
-_UNHEALTHY = "Instance is unhealthy"
-_NOT_UPDATED = "Instance update has failed"
 _OUT_OF_MEMORY = "Raise its limits.memory, or free memory on its member. "
 _REMEDIES = {
-    _RESTARTING: '"lxc console {0} --show-log" shows its output. Fix the cause, or run "lxc stop {0}"',
-    _DOWN: 'Fix the cause and run "lxc start {0}". If it is meant to stay stopped, run "lxc stop {0}"',
-    _UNHEALTHY: '"lxd-node health {0}" shows the last probe. Repair the service, or correct the healthcheck.* keys',
-    _NOT_UPDATED: 'Fix that cause, and run "lxd-node update {0}"',
+    FindingType.INSTANCE_RESTARTING: (
+        '"lxc console {0} --show-log" shows its output. Fix the cause, or run "lxc stop {0}"'
+    ),
+    FindingType.INSTANCE_DOWN: (
+        'Fix the cause and run "lxc start {0}". If it is meant to stay stopped, run "lxc stop {0}"'
+    ),
+    FindingType.INSTANCE_UNHEALTHY: (
+        '"lxd-node health {0}" shows the last probe. Repair the service, or correct the healthcheck.* keys'
+    ),
+    FindingType.INSTANCE_UPDATE_FAILED: 'Fix that cause, and run "lxd-node update {0}"',
 }
 """`{0}` stands for the arguments that select the instance."""
 _TABLES = (FAILURES.name, HEALTH.name, UPDATES.name)
@@ -46,7 +49,7 @@ _MAX_NAMED = 10
 async def check_instances(context: Context) -> list[Finding]:
     """Check that this member's instances stay up and pass their health checks, and that their updates succeed."""
     findings = []
-    counts = Counter[tuple[str, str]]()
+    counts = Counter[tuple[FindingType, str]]()
     async for id in Sliced(sorted({id for table in _TABLES for id in context.view.raw_records(table, "")})):
         instance = context.view.get(INSTANCES, id)
         if instance is None or instance.member != context.member:
@@ -65,24 +68,29 @@ async def check_instances(context: Context) -> list[Finding]:
     return findings
 
 
-def _finding(type: str, message: str, subject: str, selector: str, source: str = "") -> Finding:
-    severity: Severity = "high" if type in (_RESTARTING, _DOWN) else "moderate"
+def _finding(type: FindingType, message: str, subject: str, selector: str, source: str = "") -> Finding:
+    severity: Severity = "high" if type in (FindingType.INSTANCE_RESTARTING, FindingType.INSTANCE_DOWN) else "moderate"
     remedy = (_OUT_OF_MEMORY if OUT_OF_MEMORY in message else "") + _REMEDIES[type].format(selector)
-    return Finding(type, severity, message, remedy, subject, source, is_outage=type != _NOT_UPDATED)
+    return Finding(
+        type, severity, message, remedy, subject, source, is_outage=type != FindingType.INSTANCE_UPDATE_FAILED
+    )
 
 
-def _problems(view: View, id: str, instance: Instance) -> Iterator[tuple[str, str]]:
+def _problems(view: View, id: str, instance: Instance) -> Iterator[tuple[FindingType, str]]:
     expanded = expand(view, id)
     failure = failures.failure_of(view, expanded)
     is_outage = failures.is_outage(view.get(FAILURES, id), failover_policy.is_requested(view, instance))
     if failure and failures.is_looping(failure):
-        yield _RESTARTING, f"{failure.reason}, and is restarted again and again"
+        yield FindingType.INSTANCE_RESTARTING, f"{failure.reason}, and is restarted again and again"
     elif failure and failures.stays_down(failure, expanded) and is_outage:
-        yield _DOWN, f"{failure.reason} (at {failure.at:%F %T} UTC)"
+        yield FindingType.INSTANCE_DOWN, f"{failure.reason} (at {failure.at:%F %T} UTC)"
     if (health := view.get(HEALTH, id)) and health.status == UNHEALTHY and check_of(expanded.config):
-        yield _UNHEALTHY, f"{health.message} (since {datetime.fromtimestamp(health.since, UTC):%F %T} UTC)"
+        yield (
+            FindingType.INSTANCE_UNHEALTHY,
+            f"{health.message} (since {datetime.fromtimestamp(health.since, UTC):%F %T} UTC)",
+        )
     if error := update_error(view, id, instance):
-        yield _NOT_UPDATED, error
+        yield FindingType.INSTANCE_UPDATE_FAILED, error
 
 
 def task(node: Node) -> Task:

@@ -1,5 +1,6 @@
 """Diagnostic check of the notification channels."""
 
+from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.notifications import channels
 from lxdnode.node.records.notifications import CHANNELS
@@ -10,7 +11,7 @@ async def check_notifications(context: Context) -> list[Finding]:
     notifier = context.require_daemon().notifier
     return [
         Finding(
-            "Notifications are not delivered",
+            FindingType.NOTIFICATIONS_NOT_DELIVERED,
             "moderate",
             f'Cannot send to notification channel "{channel.name}": {error}',
             f"Fix the receiver or the channel's keys, and run: lxd-node notification test {channel.name}",

@@ -7,6 +7,7 @@ from lxdnode.drivers.oci.config import is_application
 from lxdnode.drivers.oci.reference import REFERENCE_KEY
 from lxdnode.drivers.oci.runtime_files import find_busybox
 from lxdnode.drivers.oci.skopeo import missing_programs
+from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.images.db import all_images
 from lxdnode.node.records.instances import INSTANCES
@@ -20,7 +21,7 @@ def check_applications(context: Context) -> Iterator[Finding]:
     except DriverError:
         if any(is_application(instance.config) for _id, instance in context.view.all(INSTANCES)):
             message = "This member lacks a static BusyBox, so it cannot start application containers"
-            yield Finding("Cannot start applications", "high", message, "Run: apt install busybox-static")
+            yield Finding(FindingType.APPLICATIONS_CANNOT_START, "high", message, "Run: apt install busybox-static")
 
 
 def check_oci_images(context: Context) -> Iterator[Finding]:
@@ -31,4 +32,4 @@ def check_oci_images(context: Context) -> Iterator[Finding]:
     has_images = any(image.pulled for project in project_names(view) for _id, image in all_images(view, project))
     if has_images or any(REFERENCE_KEY in instance.config for _id, instance in view.all(INSTANCES)):
         message = f"This member lacks {' and '.join(missing)}, so it cannot pull or update OCI images"
-        yield Finding("Cannot pull OCI images", "moderate", message, f"Run: apt install {' '.join(missing)}")
+        yield Finding(FindingType.OCI_IMAGES_UNAVAILABLE, "moderate", message, f"Run: apt install {' '.join(missing)}")

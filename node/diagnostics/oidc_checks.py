@@ -2,6 +2,7 @@
 
 from functools import partial
 
+from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.settings import oidc
@@ -16,11 +17,11 @@ async def check_single_sign_on(context: Context) -> list[Finding]:
     if missing := " and ".join(key for key in (oidc.ISSUER, oidc.CLIENT_ID) if not setting(key)):
         message = f"Single sign-on is off without {missing}"
         remedy = f"Set {missing}, or unset the other oidc.* keys"
-        return [Finding("Single sign-on is incomplete", "low", message, remedy, cluster_wide=True)]
+        return [Finding(FindingType.SINGLE_SIGN_ON_INCOMPLETE, "low", message, remedy, cluster_wide=True)]
     try:
         if provider := context.require_daemon().node.trust.oidc.provider:
             await provider.rediscover()
     except Unavailable as error:
         remedy = "Check the provider, oidc.issuer, core.proxy_https, and that this member trusts the provider's CA"
-        return [Finding("Identity provider is unavailable", "moderate", str(error), remedy)]
+        return [Finding(FindingType.IDENTITY_PROVIDER_UNAVAILABLE, "moderate", str(error), remedy)]
     return []

@@ -9,6 +9,7 @@ from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.drivers.network import firewall
 from lxdnode.drivers.network.overlay import host_rules, probe
 from lxdnode.drivers.network.overlay.overlay import Overlay
+from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding, Skip
 from lxdnode.node.diagnostics.resource_checks import blockers
 from lxdnode.node.members.db import name_of
@@ -60,7 +61,7 @@ def _url(network: Network) -> str:
 def _not_applied(network: Network, error: str) -> Finding:
     message = f'Overlay "{network.name}" does not work on this member: {error}'
     remedy = "Remove the cause. The daemon keeps retrying"
-    return Finding("Network unavailable", "high", message, remedy, _url(network), _url(network))
+    return Finding(FindingType.NETWORK_UNAVAILABLE, "high", message, remedy, _url(network), _url(network))
 
 
 def _on_host(network: Network, overlay: Overlay, rules: firewall.Ruleset) -> Iterator[Finding]:
@@ -70,7 +71,7 @@ def _on_host(network: Network, overlay: Overlay, rules: firewall.Ruleset) -> Ite
     if overlay.has_logging and _LOG_SYSCTL.exists() and _LOG_SYSCTL.read_text().strip() == "0":
         message = f'The kernel discards what the ACLs of overlay "{network.name}" log'
         remedy = "Run: sysctl -w net.netfilter.nf_log_all_netns=1. Guests can then write to the kernel log too"
-        yield Finding("ACL logging is disabled", "low", message, remedy, url, url)
+        yield Finding(FindingType.ACL_LOGGING_DISABLED, "low", message, remedy, url, url)
 
 
 async def _test_tunnel(context: Context, member: int, network: Network, overlay: Overlay) -> Finding | None:
@@ -87,8 +88,10 @@ async def _test_tunnel(context: Context, member: int, network: Network, overlay:
             f"Let the path between the members carry {mtu + mesh.overhead} bytes, or lower the MTU of their interfaces "
             "or the network's bridge.mtu"
         )
-        return Finding("Overlay MTU is too large", "high", message, remedy, name, _url(network))
+        return Finding(FindingType.OVERLAY_MTU_TOO_LARGE, "high", message, remedy, name, _url(network))
     remedy = f"Allow UDP port {mesh.port} between the members in both directions, and run lxd-node doctor on {name}"
     if member not in mesh.endpoints and context.view.get(ENDPOINTS, str(member)):
         remedy = "Give all members cluster addresses of the same IP version"
-    return Finding("Overlay tunnel is blocked", "high", f"Overlay traffic does not reach member {name}", remedy, name)
+    return Finding(
+        FindingType.OVERLAY_TUNNEL_BLOCKED, "high", f"Overlay traffic does not reach member {name}", remedy, name
+    )

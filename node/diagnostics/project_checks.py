@@ -8,6 +8,7 @@ from lxdnode.drivers.config import format_size, parse_size
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.storage.registry import find as find_driver
+from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.instances import logs
 from lxdnode.node.instances.placement import placement_groups
@@ -31,7 +32,7 @@ def check_limits(context: Context) -> Iterator[Finding]:
     for id, held in context.view.all(HELD_ALLOCATIONS):
         if (instance := context.view.get(INSTANCES, id)) and instance.member == context.member:
             yield Finding(
-                "Lowered limit is not in effect",
+                FindingType.LOWERED_LIMIT_NOT_IN_EFFECT,
                 "low",
                 f'Instance "{instance.name}" still counts with its previous, higher value towards '
                 f'{" and ".join(held.amounts)} of project "{instance.project}"',
@@ -57,7 +58,7 @@ def _unenforced_sizes(context: Context, pool_id: str, pool: str) -> Iterator[Fin
     for name, count in sorted(counts.items()):
         key = limits.disk_limit_key(view, name, pool)
         yield Finding(
-            "Project disk limit is not enforced" if key else "Volume size is not enforced",
+            FindingType.DISK_LIMIT_NOT_ENFORCED if key else FindingType.VOLUME_SIZE_NOT_ENFORCED,
             "moderate" if key else "low",
             f'Storage pool "{pool}" cannot enforce the size of {count} of the volumes of project "{name}"'
             + (f", which can therefore exceed {key}" if key else ""),
@@ -84,7 +85,7 @@ def check_budgets(context: Context) -> Iterator[Finding]:
             limit = record_budget.limit_of(context.view, name, budget)
             if limit is not None and (used := usage(context.view, name)) > limit * WARN_THRESHOLD:
                 yield Finding(
-                    "Project is near its budget",
+                    FindingType.PROJECT_NEAR_BUDGET,
                     "moderate",
                     f'Project "{name}" has used {format_size(used)} of {format_size(limit)} for {budget.subject}',
                     f"Run: lxc project set {name} {budget.key}=SIZE, or {budget.remedy}",
@@ -99,7 +100,7 @@ def check_placement_groups(context: Context) -> Iterator[Finding]:
     for _id, group in context.view.all(PLACEMENT_GROUPS):
         if group.is_strict and (problem := placement_groups.violation(context.view, group)):
             yield Finding(
-                "Placement group is not followed",
+                FindingType.PLACEMENT_GROUP_NOT_FOLLOWED,
                 "moderate",
                 problem,
                 'Restore the evacuated members, or move the instances with "lxc move --target"',

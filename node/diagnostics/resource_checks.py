@@ -13,6 +13,7 @@ from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.registry import find as find_driver
 from lxdnode.drivers.storage.usage import of_file_system
 from lxdnode.node.diagnostics.failover_checks import unrecorded_diverged_data
+from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding, Skip
 from lxdnode.node.failover.copies import suffix_of
 from lxdnode.node.failover.leftovers import true_orphans
@@ -33,7 +34,7 @@ async def check_disk_space(context: Context) -> list[Finding]:
     path = next(path for path in (context.directory, *context.directory.absolute().parents) if path.exists())
     return [
         Finding(
-            "Low disk space",
+            FindingType.DISK_SPACE_LOW,
             "high" if gauge.fraction >= _FULL else "moderate",
             f"The file system of {context.directory} has used {gauge.fraction:.0%} of its {gauge.resource}. When it is "
             "full, this member cannot store changes",
@@ -61,14 +62,14 @@ async def check_pools(context: Context) -> list[Finding]:
         if failure:
             message = f'Storage pool "{pool.name}" is unavailable: {failure}'
             remedy = "Repair the pool's source and restart lxd-node. Delete the pool only if its data is not needed"
-            findings.append(Finding("Storage pool unavailable", "high", message, remedy, pool.name, url))
+            findings.append(Finding(FindingType.POOL_UNAVAILABLE, "high", message, remedy, pool.name, url))
     return findings
 
 
 async def _pool_space(driver: Driver, url: str) -> list[Finding]:
     return [
         Finding(
-            "Storage pool is nearly full",
+            FindingType.POOL_NEARLY_FULL,
             "high" if gauge.fraction >= _FULL else "moderate",
             f'Storage pool "{driver.pool}" has used {min(gauge.fraction, 1):.0%} of its {gauge.resource}',
             gauge.advice[:1].upper() + gauge.advice[1:],
@@ -104,7 +105,7 @@ def _orphans_of(pool: str, names: list[str]) -> Finding:
     if len(names) > 1:
         message = f"{len(names)} volumes and snapshots, such as {first}, use space but are not in the database"
         remedy = 'On that member, "lxd-node adopt --dry-run" lists them. Recover each with adopt, or else use forget'
-    return Finding("Orphaned volume", "low", message, remedy, pool, f"/1.0/storage-pools/{pool}")
+    return Finding(FindingType.ORPHANED_VOLUME, "low", message, remedy, pool, f"/1.0/storage-pools/{pool}")
 
 
 async def check_trash(context: Context) -> list[Finding]:
@@ -120,7 +121,7 @@ async def check_trash(context: Context) -> list[Finding]:
             message = f'Storage pool "{pool.name}" is nearly full, and holds {len(in_pool)} of the entries of the trash'
             remedy = "See them with: lxd-node trash list --all-projects, and free space with: lxd-node trash delete"
             url = f"/1.0/storage-pools/{pool.name}"
-            findings.append(Finding("Trash takes needed space", "moderate", message, remedy, pool.name, url))
+            findings.append(Finding(FindingType.TRASH_TAKES_SPACE, "moderate", message, remedy, pool.name, url))
         existing = {*await driver.list_local_volumes(), *await driver.volumes()}
         now = context.daemon.node.store.view() if context.daemon else view  # A restore may have begun meanwhile.
         for id, entry in in_pool:
@@ -131,7 +132,9 @@ async def check_trash(context: Context) -> list[Finding]:
                     f'The deleted {entry.type} "{entry.name}" cannot be restored: {driver.location(volume)} is gone'
                 )
                 remedy = f"Put the volume back, or run: lxd-node trash delete {id} --project {project}"
-                findings.append(Finding("Trash entry has no data", "low", message, remedy, id, trash.url(project, id)))
+                findings.append(
+                    Finding(FindingType.TRASH_ENTRY_WITHOUT_DATA, "low", message, remedy, id, trash.url(project, id))
+                )
     return findings
 
 
@@ -145,7 +148,7 @@ async def check_networks(context: Context) -> list[Finding]:
             message = f'Network "{name}" is unavailable: {state.reason}'
             remedy = "Remove the cause, or change or delete the network"
             url = with_project(f"/1.0/networks/{network.name}", network.project)
-            findings.append(Finding("Network unavailable", "high", message, remedy, name, url))
+            findings.append(Finding(FindingType.NETWORK_UNAVAILABLE, "high", message, remedy, name, url))
         elif state.state == "created" and network.type == "bridge":
             bridges.append(Bridge(context.directory, network.name, network.config_for(context.member)))
     rules = await firewall.read() if bridges else []
@@ -166,7 +169,7 @@ def blockers(
 
     def blocked(culprit: str, remedy: str) -> Finding:
         message = f'Traffic of network "{name}" is blocked by {culprit}'
-        return Finding("Network traffic is blocked", "high", message, remedy, f"{interface}: {culprit}", url)
+        return Finding(FindingType.NETWORK_TRAFFIC_BLOCKED, "high", message, remedy, f"{interface}: {culprit}", url)
 
     if not Path("/sys/class/net", interface).exists():  # The network is stopped, and starting it opens what it can.
         return

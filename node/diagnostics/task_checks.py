@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.machinery.tasks import STEP, Subject
 from lxdnode.node.records.external_addresses import HOLDINGS
@@ -15,7 +16,6 @@ from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.records.storage import POOLS, VOLUMES, custom_volume_url
 from lxdnode.node.store.tables import View
 
-_TYPE = "Background task failed"
 _REMEDY = "Fix the cause; the daemon keeps retrying. Its log is in: journalctl -u lxd-node"
 _MAX_NAMED = 10
 """Findings for one action. The rest share one, so that a failed pool does not cause thousands of warnings."""
@@ -32,18 +32,20 @@ async def check_tasks(context: Context) -> list[Finding]:
     for task, status in node.tasks.statuses.items():
         for subject, error in status.errors.items():
             if subject == STEP:
-                findings.append(Finding(_TYPE, "moderate", f'Task "{task}" failed: {error}', _REMEDY, task))
+                findings.append(
+                    Finding(FindingType.TASK_FAILED, "moderate", f'Task "{task}" failed: {error}', _REMEDY, task)
+                )
             else:
                 by_action.setdefault(subject.action, []).append(_finding(context.view, subject, error))
     for action, failed in by_action.items():
         findings += failed[:_MAX_NAMED]
         if len(failed) > _MAX_NAMED:
             message = f"Failed to {action} {len(failed) - _MAX_NAMED} more objects"
-            findings.append(Finding(_TYPE, "moderate", message, _REMEDY, action))
+            findings.append(Finding(FindingType.TASK_FAILED, "moderate", message, _REMEDY, action))
     if error := node.operations.journal.error:
         message = f"The outcomes of operations cannot be saved, and a restart would lose them: {error}"
         remedy = "Fix the cause. The daemon tries again when its next operation ends"
-        findings.append(Finding(_TYPE, "moderate", message, remedy, "operation journal"))
+        findings.append(Finding(FindingType.TASK_FAILED, "moderate", message, remedy, "operation journal"))
     return findings
 
 
@@ -51,12 +53,13 @@ def without_repetitions(findings: Sequence[Finding]) -> list[Finding]:
     """Drop the findings of `check_tasks` whose error another finding for the same object already quotes."""
     explained: dict[str, str] = {}
     for finding in findings:
-        if finding.type != _TYPE and finding.entity_url:
+        if finding.type != FindingType.TASK_FAILED and finding.entity_url:
             explained[finding.entity_url] = explained.get(finding.entity_url, "") + finding.message
     return [
         finding
         for finding in findings
-        if finding.type != _TYPE or finding.message.partition(": ")[2] not in explained.get(finding.entity_url, "\0")
+        if finding.type != FindingType.TASK_FAILED
+        or finding.message.partition(": ")[2] not in explained.get(finding.entity_url, "\0")
     ]
 
 
@@ -64,7 +67,7 @@ def _finding(view: View, subject: Subject, error: str) -> Finding:
     name, entity_url = _describe(view, subject.table, subject.id)
     work = f"{subject.action} {name}".strip()
     reason = "; ".join(line.removeprefix(" - ") for line in error.splitlines())
-    return Finding(_TYPE, "moderate", f"Failed to {work}: {reason}", _REMEDY, work, entity_url)
+    return Finding(FindingType.TASK_FAILED, "moderate", f"Failed to {work}: {reason}", _REMEDY, work, entity_url)
 
 
 def _describe(view: View, table: str, id: str) -> tuple[str, str]:

@@ -10,6 +10,7 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.qemu import firmware, host
+from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.instances.driver.handle import FailedWrite
 from lxdnode.node.instances.placement.placement import lacks_hypervisor
@@ -19,7 +20,6 @@ from lxdnode.node.records.projects import project_flag
 from lxdnode.node.settings.keys import VM_VSOCK_BACKEND
 from lxdnode.node.settings.settings import value_of
 
-_UNAVAILABLE = "Instance type not operational"
 """LXD's name of the warning."""
 
 
@@ -31,24 +31,26 @@ def check_virtual_machines(context: Context) -> Iterator[Finding]:
     hypervisor = host.hypervisor()
     if reason := lacks_hypervisor(context.view, context.member, hypervisor):
         message = f"Virtual machines cannot start: this member {reason}"
-        yield Finding(_UNAVAILABLE, "high", message, "Fix that, or move them to another member", "qemu")
+        yield Finding(FindingType.VMS_UNAVAILABLE, "high", message, "Fix that, or move them to another member", "qemu")
     elif hypervisor != "kvm":
         message = "This member has no usable /dev/kvm, so its virtual machines run many times slower"
-        yield Finding("Virtual machines are emulated", "low", message, "Enable virtualization in the host's firmware")
+        yield Finding(FindingType.VMS_EMULATED, "low", message, "Enable virtualization in the host's firmware")
     if shutil.which("qemu-img") is None:
         message = "qemu-img is not installed, so no virtual machine can be created from an image"
-        yield Finding(_UNAVAILABLE, "moderate", message, "Run: apt install qemu-utils", "qemu-img")
+        yield Finding(FindingType.VMS_UNAVAILABLE, "moderate", message, "Run: apt install qemu-utils", "qemu-img")
     if host.find_agent() is None:
         message = "No guest agent is installed, so exec and file transfers do not work for virtual machines"
-        yield Finding(_UNAVAILABLE, "moderate", message, "Install incus-agent or lxd-agent", "agent")
+        yield Finding(FindingType.VMS_UNAVAILABLE, "moderate", message, "Install incus-agent or lxd-agent", "agent")
     if not Path("/dev/vhost-vsock").exists() and not value_of(context.view, context.member, VM_VSOCK_BACKEND):
         message = "This member has no /dev/vhost-vsock, so it cannot reach the agents of its virtual machines"
-        yield Finding(_UNAVAILABLE, "moderate", message, f"Load vhost_vsock, or set {VM_VSOCK_BACKEND}", "vsock")
+        yield Finding(
+            FindingType.VMS_UNAVAILABLE, "moderate", message, f"Load vhost_vsock, or set {VM_VSOCK_BACKEND}", "vsock"
+        )
     try:
         firmware.code("secureboot")
     except DriverError:
         message = "The UEFI firmware is not installed, so virtual machines start only with security.csm"
-        yield Finding(_UNAVAILABLE, "high", message, "Run: apt install ovmf", "ovmf")
+        yield Finding(FindingType.VMS_UNAVAILABLE, "high", message, "Run: apt install ovmf", "ovmf")
 
 
 async def check_disk_writes(context: Context) -> list[Finding]:
@@ -81,7 +83,7 @@ def describe_failed_write(instance: Instance, disk: Mapping[str, str], failure: 
         remedy = f"Check {storage}, its disks and the kernel's log"
     selector = instance.name + project_flag(instance.project)
     return Finding(
-        "Virtual machine cannot write to its disk",
+        FindingType.VM_CANNOT_WRITE,
         "high",
         f'Instance "{instance.qualified_name}" is paused by its disk "{failure.device}": {cause}',
         f'{remedy}. It then resumes by itself. If it does not, run "lxc restart --force {selector}"',

@@ -18,14 +18,14 @@ test.each([
 });
 
 test.each([
-  ["Instance is down", "/1.0/instances/web", "start"],
-  ["Instance is down", "", undefined],
-  ["No backup target", "", "add-target"],
-  ["Certificate expiry", "/1.0/certificates/abc", "remove-certificate"],
-  ["Certificate expiry", "", undefined],
+  ["instance_down", "/1.0/instances/web", "start"],
+  ["instance_down", "", undefined],
+  ["no_backup_target", "", "add-target"],
+  ["certificate_expiry", "/1.0/certificates/abc", "remove-certificate"],
+  ["certificate_expiry", "", undefined],
   ["constructor", "", undefined],
-])("%s of %s has the remedy %s", (type, entity_url, remedy) => {
-  expect(remedyOf({ type, entity_url })).toBe(remedy);
+])("%s of %s has the remedy %s", (code, entity_url, remedy) => {
+  expect(remedyOf({ code, entity_url })).toBe(remedy);
 });
 
 test("a remedy acts in the object's project, not in the selected one", () => {

@@ -67,25 +67,25 @@ export function objectOf(url: string) {
   };
 }
 
-/** The remedies that are a button, by the type of the finding, with the collection of the object that they need. */
+/** The remedies that are a button, by the code of the finding, with the collection of the object that they need. */
 const REMEDIES = {
-  "Instance is down": ["start", "instances"],
-  "Instance keeps restarting": ["stop", "instances"],
-  "Instance is unhealthy": ["restart", "instances"],
-  "Instance update has failed": ["update", "instances"],
-  "No backup target": ["add-target", ""],
-  "Backup has failed": ["back-up", "backup-targets"],
-  "Backup is overdue": ["back-up", "backup-targets"],
-  "Backup maintenance has failed": ["verify", "backup-targets"],
-  "Notifications are not delivered": ["test-channel", "notification-channels"],
-  "Role amounts to root access": ["restrict", "projects"],
-  "Offline cluster member": ["remove-member", "members"],
-  "Certificate expiry": ["remove-certificate", "certificates"],
-  "Trash takes needed space": ["open-trash", "storage-pools"],
+  instance_down: ["start", "instances"],
+  instance_restarting: ["stop", "instances"],
+  instance_unhealthy: ["restart", "instances"],
+  instance_update_failed: ["update", "instances"],
+  no_backup_target: ["add-target", ""],
+  backup_failed: ["back-up", "backup-targets"],
+  backup_overdue: ["back-up", "backup-targets"],
+  backup_maintenance_failed: ["verify", "backup-targets"],
+  notifications_not_delivered: ["test-channel", "notification-channels"],
+  role_amounts_to_root: ["restrict", "projects"],
+  member_offline: ["remove-member", "members"],
+  certificate_expiry: ["remove-certificate", "certificates"],
+  trash_takes_space: ["open-trash", "storage-pools"],
 } as const;
 
-export function remedyOf({ type, entity_url }: Pick<Finding, "type" | "entity_url">) {
-  if (!Object.hasOwn(REMEDIES, type)) return undefined;
-  const [remedy, collection] = REMEDIES[type as keyof typeof REMEDIES];
+export function remedyOf({ code, entity_url }: Pick<Finding, "code" | "entity_url">) {
+  if (!Object.hasOwn(REMEDIES, code)) return undefined;
+  const [remedy, collection] = REMEDIES[code as keyof typeof REMEDIES];
   return collection === objectOf(entity_url).collection ? remedy : undefined;
 }

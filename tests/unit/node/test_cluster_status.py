@@ -4,12 +4,14 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import MagicMock
 
+import msgspec
 import pytest
 import trio
 
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.node.diagnostics import checks, task_checks
 from lxdnode.node.diagnostics.cluster_checks import instances_at_stake
+from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding, Report
 from lxdnode.node.diagnostics.status import merge
 from lxdnode.node.diagnostics.warnings import Warnings
@@ -50,11 +52,11 @@ async def test_silent_member_names_what_should_run_on_it(member: int, state: str
 
 
 def test_findings_are_merged_and_the_worst_come_first() -> None:
-    note = Finding("Note", "low", "a note", "")
-    event = Finding("Event", "moderate", "an event", "", is_event=True)
-    risk = Finding("Risk", "high", "a risk", "")
-    outage = Finding("Outage", "moderate", "for 20s", "", "m3", cluster_wide=True, is_outage=True)
-    later = Finding("Outage", "moderate", "for 21s", "", "m3", cluster_wide=True, is_outage=True)
+    note = Finding("Note", "low", "a note", "", code="note")
+    event = Finding("Event", "moderate", "an event", "", is_event=True, code="event")
+    risk = Finding("Risk", "high", "a risk", "", code="risk")
+    outage = Finding("Outage", "moderate", "for 20s", "", "m3", cluster_wide=True, is_outage=True, code="outage")
+    later = Finding("Outage", "moderate", "for 21s", "", "m3", cluster_wide=True, is_outage=True, code="outage")
     merged = merge({"m1": Report([note, event, risk, outage]), "m2": Report([later, risk])})
     assert [(one.type, one.impact, one.members) for one in merged] == [
         ("Outage", "down", []),
@@ -75,7 +77,7 @@ async def test_failing_job_names_its_object_unless_another_finding_explains_it(o
     context.require_daemon().node = MagicMock(tasks=tasks, **{"operations.journal.error": ""})
     [failure] = await task_checks.check_tasks(context)
     assert failure.message == 'Failed to replicate instance "web": disk full'
-    explained = Finding("Other", "low", other, "", entity_url="/1.0/instances/web")
+    explained = Finding("Other", "low", other, "", entity_url="/1.0/instances/web", code="other")
     assert (failure in task_checks.without_repetitions([failure, explained])) == is_listed
 
 
@@ -86,7 +88,7 @@ async def test_check_that_hangs_delays_no_other(
 
     async def quick(_context: Context) -> list[Finding]:
         runs.append(trio.current_time())
-        return [Finding("Quick", "low", f"run {len(runs)}", "")]
+        return [Finding("Quick", "low", f"run {len(runs)}", "", code="quick")]
 
     async def hanging(_context: Context) -> Any:
         await trio.sleep_forever()
@@ -101,3 +103,16 @@ async def test_check_that_hangs_delays_no_other(
         report = await warnings.check(patience=1)
         assert ([one.message for one in report.findings], report.pending) == ([f"run {number}"], ["hanging"])
     assert trio.current_time() == 2
+
+
+def test_finding_keeps_the_code_that_a_newer_member_reports() -> None:
+    reported = {"type": "A new title", "severity": "low", "message": "", "remedy": "", "code": "a_new_code"}
+    assert msgspec.convert(reported, Finding).code == "a_new_code"
+
+
+def test_web_ui_chooses_remedies_by_codes_that_exist() -> None:
+    source = (Path(__file__).parents[3] / "api/web/src/findings.ts").read_text()
+    table = source.partition("const REMEDIES = {")[2].partition("}")[0]
+    used = {line.partition(":")[0].strip() for line in table.strip().splitlines()}
+    assert "instance_down" in used
+    assert used <= {Finding(type, "low", "", "").code for type in FindingType}
