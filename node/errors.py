@@ -58,6 +58,17 @@ class CommandRefused(NodeError):
     """A guest has not run a command. The message is the guest's, and may quote the command."""
 
 
+class CommandFailed(NodeError):
+    """A command in a guest has failed.
+
+    Its `output` is kept apart from the message, because only a client that could have run the command may see it.
+    """
+
+    def __init__(self, message: str, output: str) -> None:
+        super().__init__(message)
+        self.output = output
+
+
 class OverBudget(NodeError):
     """The client has too much unfinished work, and can retry when some has ended (HTTP 429)."""
 

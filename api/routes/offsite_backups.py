@@ -40,7 +40,7 @@ from lxdnode.node.offsite_backups.jobs import PROGRESS, check_not_paused
 from lxdnode.node.offsite_backups.restore_files import normalized
 from lxdnode.node.offsite_backups.restore_plan import RestoreOptions
 from lxdnode.node.operations.operations import Operation, Run
-from lxdnode.node.operations.visibility import visible_error
+from lxdnode.node.operations.visibility import shows_output, without_secrets
 from lxdnode.node.projects import restrictions
 from lxdnode.node.records.instance_keys import PLACEMENT_GROUP
 from lxdnode.node.records.instances import INSTANCES, expand, expanded_value
@@ -454,6 +454,9 @@ def _render_volume(view: View, volume: VolumeRef, location: str) -> BackupVolume
 
 def _render_coverage(view: View, state: Coverage, grants: Grants) -> BackupSubject:
     subject = state.subject
+    message = without_secrets(state.message)
+    if state.output and shows_output(grants, subject.project):
+        message += f": {state.output}"
     return BackupSubject(
         kind=subject.kind,
         project=subject.project,
@@ -463,7 +466,7 @@ def _render_coverage(view: View, state: Coverage, grants: Grants) -> BackupSubje
         target=state.target.name if state.target else "",
         schedule=subject.schedule,
         status=state.state,
-        message=visible_error(state.message, grants, subject.project),
+        message=message,
         last_backup_at=optional_datetime(state.last.created_at if state.last else 0),
         next_backup_at=optional_datetime(state.due),
         tested_at=optional_datetime(state.series.test.succeeded_at),

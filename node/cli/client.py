@@ -357,5 +357,7 @@ class Client:
             raise
         self._forget(operation)
         if done["status_code"] >= 400:
-            raise ApiError(_error_text(done) or done["status"], 500)
+            message = _error_text(done) or done["status"]
+            output = (done["metadata"] or {}).get("output")  # That of the command of a restore test.
+            raise ApiError(f"{message}: {output}" if output and isinstance(output, str) else message, 500)
         return done["metadata"]

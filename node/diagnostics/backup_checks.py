@@ -9,7 +9,6 @@ from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.offsite_backups import targets
 from lxdnode.node.offsite_backups.coverage import Coverage
-from lxdnode.node.operations.visibility import without_output
 from lxdnode.node.records.offsite_backups import SCHEDULE, TARGETS, is_paused
 from lxdnode.node.store.tables import View
 
@@ -45,7 +44,7 @@ def _finding(target: str, state: str, group: list[Coverage], subject: str) -> Fi
         return Finding(
             FindingType.NO_BACKUP_TARGET, "moderate", message, "Run: lxd-node backup target add", cluster_wide=True
         )
-    message = f'The backups of {names} on target "{target}" are not up to date. {without_output(group[0].message)}'
+    message = f'The backups of {names} on target "{target}" are not up to date. {group[0].message}'
     remedy = f'Fix that cause, and run "lxd-node backup run". {_STATUS}'
     return Finding(_PROBLEMS[state], "high", message, remedy, subject, targets.target_url(target), cluster_wide=True)
 

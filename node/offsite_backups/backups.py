@@ -286,6 +286,6 @@ def _host(subject: Subject) -> str:
     return "/".join(quote(part, safe="") for part in (subject.kind, subject.project, subject.pool, name) if part)
 
 
-def _record_failure(tx: Tx, series: Iterable[Series], error: str) -> None:
+def _record_failure(tx: Tx, series: Iterable[Series], error: BaseException | None) -> None:
     for one in series if error else ():  # A success is recorded together with its backup.
         catalog.record_outcome(tx, one, "backup", error)

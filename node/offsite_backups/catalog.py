@@ -11,7 +11,15 @@ import msgspec
 
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.restic.repository import Snapshot
-from lxdnode.node.errors import Forbidden, NotFound, Superseded, Unavailable, error_message, first_exception
+from lxdnode.node.errors import (
+    CommandFailed,
+    Forbidden,
+    NotFound,
+    Superseded,
+    Unavailable,
+    error_message,
+    first_exception,
+)
 from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.offsite_backups import manifest, retention
 from lxdnode.node.offsite_backups.jobs import Session
@@ -138,18 +146,23 @@ def stored(view: View, series: Series) -> Series:
     return msgspec.structs.replace(series, backup=old.backup, test=old.test)
 
 
-def outcome_after(old: Outcome, error: str) -> Outcome:
-    """Return the outcome after an attempt that has just ended with `error`, or "" for success."""
-    if error:
-        return Outcome(succeeded_at=old.succeeded_at, failed_at=time.time(), error=error[:_MAX_ERROR])
-    return Outcome(succeeded_at=time.time())
+def outcome_after(old: Outcome, error: BaseException | None) -> Outcome:
+    """Return the outcome after an attempt that has just ended with `error`, or with None for success."""
+    if error is None:
+        return Outcome(succeeded_at=time.time())
+    return Outcome(
+        succeeded_at=old.succeeded_at,
+        failed_at=time.time(),
+        error=error_message(error)[:_MAX_ERROR],
+        output=error.output if isinstance(error, CommandFailed) else "",
+    )
 
 
 @asynccontextmanager
 async def recording(node: Node, record: Callable[..., None] | None, request: str) -> AsyncIterator[None]:
-    """Commit the outcome of the block with the transaction function `record`, whose `error` is "" after a success."""
+    """Commit the outcome of the block with the transaction function `record`, whose `error` is None on success."""
 
-    async def commit(error: str) -> None:
+    async def commit(error: BaseException | None) -> None:
         if record:
             with suppress(Unavailable):  # The work stays due.
                 await node.store.transact(
@@ -163,9 +176,9 @@ async def recording(node: Node, record: Callable[..., None] | None, request: str
     except Exception as error:
         cause = first_exception(error)
         if not isinstance(cause, Superseded):  # Otherwise the work stays due, wherever its object is now.
-            await commit(error_message(cause))
+            await commit(cause)
         raise
-    await commit("")
+    await commit(None)
 
 
 def check_room(view: View, series: Series) -> None:
@@ -180,7 +193,7 @@ def check_room(view: View, series: Series) -> None:
         )
 
 
-def record_outcome(tx: Tx, series: Series, work: Literal["backup", "test"], error: str) -> None:
+def record_outcome(tx: Tx, series: Series, work: Literal["backup", "test"], error: BaseException | None) -> None:
     """Record the result of a backup or a restore test, unless the target has been removed."""
     if tx.get(TARGETS, series.target):
         series = stored(tx, series)
@@ -218,7 +231,7 @@ def add(tx: Tx, series: Series, backup: Backup) -> None:
 
 
 def _add_listing(tx: Tx, series: Series, backup: Backup) -> None:
-    record_outcome(tx, series, "backup", "")
+    record_outcome(tx, series, "backup", None)
     tx.put(BACKUPS, backup.id, backup, series.key)
     tx.event("offsite-backup-created", backup_url(tx.peek, Found(series, backup)), kind=series.kind, name=series.name)
     backups = backups_of(tx, series)

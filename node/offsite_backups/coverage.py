@@ -144,6 +144,12 @@ class Coverage:
     due: float
     job: Job | None = None
 
+    @property
+    def output(self) -> str:
+        """The output of the failed restore test that `message` tells of, or "". Not every client may see it."""
+        is_failed_test = self.state == "Failed" and not self.series.backup.error
+        return self.series.test.output if is_failed_test else ""
+
 
 def inherited_schedule(view: View, project: str) -> str:
     """Return the schedule for the objects of a project that have none of their own."""

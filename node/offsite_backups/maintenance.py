@@ -199,7 +199,7 @@ def _suggesting_append_only(target: Target) -> Iterator[None]:
         raise Refused(f"{error}. {_APPEND_ONLY.format(target.name)}") from None
 
 
-def _record_outcome(tx: Tx, id: str, work: str, error: str) -> None:
+def _record_outcome(tx: Tx, id: str, work: str, error: BaseException | None) -> None:
     _change_state(tx, id, **{work: catalog.outcome_after(getattr(targets.state_of(tx, id), work), error)})
 
 

@@ -11,7 +11,7 @@ import trio
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.instance_type import CONTAINER
-from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.errors import CommandFailed, Invalid, NodeError
 from lxdnode.node.instance_manager import InstanceManager
 from lxdnode.node.instances.config import applicability
 from lxdnode.node.instances.config.validation import find_profiles_for_create
@@ -34,6 +34,8 @@ COMMAND = "backups.test.command"
 TEST_SCHEDULE = "backups.test.schedule"
 TIMEOUT = "backups.test.timeout"
 _DEFAULT_TIMEOUT = 300
+_KEPT_OUTPUT = 500
+"""Characters from the end of a failed command's output that are recorded."""
 _PAUSE = 2.0
 """Seconds between attempts. No event says that the services in a guest are up."""
 _DROPPED_KEYS = (
@@ -67,7 +69,8 @@ class RestoreTests:
             config: The `backups.test.*` keys.
 
         Raises:
-            NodeError: The test has failed. The message has the end of the command's output.
+            CommandFailed: The command has not succeeded. The operation's metadata has the end of its `output`.
+            NodeError: The backup could not be restored or started.
         """
         instance = self._node.store.view().get(INSTANCES, found.series.subject)
         is_own = (
@@ -97,13 +100,18 @@ class RestoreTests:
             operation.progress(PROGRESS)("Running the command")
             await self._instances.lifecycle.start(plan.instances[0].id)
             timeout = int(config.get(TIMEOUT) or _DEFAULT_TIMEOUT)
-            with interruptible():
-                output = await self._run_command(plan.instances[0].id, config[COMMAND], timeout)
+            try:
+                with interruptible():
+                    output = await self._run_command(plan.instances[0].id, config[COMMAND], timeout)
+            except CommandFailed as error:
+                operation.update(metadata={PROGRESS: "Failed", "output": error.output})
+                raise
             operation.update(metadata={PROGRESS: "Passed", "output": output})
 
     async def _run_command(self, id: str, command: str, timeout: int) -> str:
         """Repeat a shell command until it succeeds, and return the end of its output."""
         failure = "did not finish"
+        output = ""
         with trio.move_on_after(timeout):
             while True:
                 request = CommandRequest(["/bin/sh", "-c", command])
@@ -115,12 +123,14 @@ class RestoreTests:
                     if instance.type == CONTAINER or not self._instances.runner.live(id):
                         raise
                     failure = f"could not be run: {error}"  # The agent starts late in the boot.
+                    output = ""
                 else:
                     if status == 0:
                         return output
-                    failure = f"ended with status {status}: {output[-500:]}".rstrip(": \n")
+                    failure = f"ended with status {status}"
                 await trio.sleep(_PAUSE)
-        raise NodeError(f"The command has not succeeded within {timeout} seconds ({TIMEOUT}). It {failure}")
+        message = f"The command has not succeeded within {timeout} seconds ({TIMEOUT}). It {failure}"
+        raise CommandFailed(message, output[-_KEPT_OUTPUT:].rstrip())
 
 
 def _unscheduled(volume: PlannedVolume) -> PlannedVolume:

@@ -16,18 +16,16 @@ _PROJECT_OBJECT = re.compile(
 """Matches the URL of an object that belongs to a project. The events of all others are filed under `default`."""
 _SECRET_PARAMETER = re.compile(r"secret=[\w%-]+")
 """Matches a secret of another server in a URL, which the error of a failed download or migration may quote."""
-_COMMAND_OUTPUT = re.compile(r"(It ended with status -?\d+): .*", re.DOTALL)
 
 
-def without_output(error: str) -> str:
-    """Return an error message without the output of a command, which that of a restore test quotes."""
-    return _COMMAND_OUTPUT.sub(r"\1", error)
+def without_secrets(error: str) -> str:
+    """Return the error of another client's work without the secrets of the URLs that it quotes."""
+    return _SECRET_PARAMETER.sub("secret=(hidden)", error)
 
 
-def visible_error(error: str, grants: Grants, project: str) -> str:
-    """Return the error of another client's work in a project, as a client with `grants` may see it."""
-    error = _SECRET_PARAMETER.sub("secret=(hidden)", error)
-    return error if grants.allows(Entitlement.EXEC, project) else without_output(error)
+def shows_output(grants: Grants, project: str) -> bool:
+    """Return whether a client may see the output of another client's commands: it could have run them itself."""
+    return grants.allows(Entitlement.EXEC, project)
 
 
 def shows_operation(operation: dict[str, Any], project: str, author: str, caller: Caller, view: View | None) -> bool:
@@ -56,10 +54,10 @@ def redact_operation(operation: dict[str, Any], project: str, author: str, calle
         return operation
     metadata = operation["metadata"] if operation["class"] == "task" else None
     resources = operation["resources"]
-    hidden = ("secret",) if caller.grants.allows(Entitlement.EXEC, project) else ("secret", "output")
+    hidden = ("secret",) if shows_output(caller.grants, project) else ("secret", "output")
     return {
         **{key: value for key, value in operation.items() if key != "requestor"},
-        **{key: visible_error(operation[key], caller.grants, project) for key in operation.keys() & {"err", "remedy"}},
+        **{key: without_secrets(operation[key]) for key in operation.keys() & {"err", "remedy"}},
         "metadata": metadata and {key: value for key, value in metadata.items() if key not in hidden},
         "may_cancel": False,
         "resources": resources and {kind: caller.visible_urls(urls) for kind, urls in resources.items()},

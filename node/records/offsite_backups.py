@@ -34,11 +34,17 @@ class Target(Record, frozen=True):
 
 
 class Outcome(Record, frozen=True):
-    """The result of recurring work. `error` is that of the last attempt, or "" if it succeeded."""
+    """The result of recurring work.
+
+    Attributes:
+        error: Why the last attempt has failed, or "" if it succeeded.
+        output: The end of the output of a restore test's failed command. It may contain the guest's secrets.
+    """
 
     succeeded_at: float = 0.0
     failed_at: float = 0.0
     error: str = ""
+    output: str = ""
 
 
 class TargetState(Record, frozen=True):

@@ -11,10 +11,12 @@ from lxdnode.node.auth.entitlements import ENTITLEMENTS
 from lxdnode.node.auth.grants import Grants
 from lxdnode.node.auth.identity import Caller, Identity, Peer
 from lxdnode.node.diagnostics.backup_checks import check_backups
-from lxdnode.node.errors import NodeError
+from lxdnode.node.errors import CommandFailed
 from lxdnode.node.offsite_backups import restore_test
-from lxdnode.node.offsite_backups.coverage import Coverage
+from lxdnode.node.offsite_backups.catalog import outcome_after
+from lxdnode.node.offsite_backups.coverage import Coverage, Subject
 from lxdnode.node.operations.visibility import redact_operation
+from lxdnode.node.records.offsite_backups import Outcome, Series, Target
 from lxdnode.node.store.tables import View
 from lxdnode.raft.fsm.state import State
 
@@ -22,34 +24,32 @@ SECRET = "hunter2"
 
 
 @pytest.fixture
-async def error(monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock) -> str:
+async def error(monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock) -> CommandFailed:
     session = Mock(run_and_capture=AsyncMock(return_value=(1, f"Bad password:\n{SECRET}")))
     monkeypatch.setattr(restore_test, "ExecSession", Mock(return_value=session))
     monkeypatch.setattr(restore_test, "expand", Mock())
-    with pytest.raises(NodeError) as raised:
+    with pytest.raises(CommandFailed) as raised:
         await restore_test.RestoreTests._run_command(Mock(), "id", "check", 1)
-    return str(raised.value)
+    return raised.value
 
 
-def failed(message: str) -> Coverage:
-    subject = Mock(project="shop", member=0, label="db", uncovered=(), group={})
-    state = Mock(subject=subject, state="Failed", message=message, last=None, due=0)
-    state.series.test.succeeded_at = 0
-    state.target.name = "vault"
-    return state
+def failed(error: CommandFailed) -> Coverage:
+    subject = Subject("instance", "id", "shop", "db", 0, "@daily")
+    series = Series(test=outcome_after(Outcome(), error))
+    return Coverage(subject, Target(name="vault"), series, None, "Failed", series.test.error, 0)
 
 
 @pytest.mark.parametrize(("role", "is_shown"), [("viewer", False), ("operator", True)])
-async def test_operation_and_status_hide_it_from_viewers(error: str, role: str, is_shown: bool) -> None:
+async def test_operation_and_status_hide_it_from_viewers(error: CommandFailed, role: str, is_shown: bool) -> None:
     grants = Grants(in_projects={"shop": ENTITLEMENTS["project"][role].actions})
     caller = Caller(peer=Peer(kind="tls"), identity=Identity.parse("oidc:ann"), grants=grants)
-    operation = {"class": "task", "metadata": None, "resources": None, "err": error}
-    shown = redact_operation(operation, "shop", "member:1", caller)["err"]
-    assert "status 1" in shown and (SECRET in shown) == is_shown
-    assert offsite_backups._render_coverage(View(State()), failed(error), grants).message == shown
+    operation = {"class": "task", "metadata": {"output": error.output}, "resources": None, "err": str(error)}
+    status = offsite_backups._render_coverage(View(State()), failed(error), grants)
+    for shown in (str(redact_operation(operation, "shop", "member:1", caller)), status.message):
+        assert "status 1" in shown and (SECRET in shown) == is_shown
 
 
-async def test_warning_omits_it(error: str) -> None:
+async def test_warning_omits_it(error: CommandFailed) -> None:
     async def scan(_view: View) -> AsyncIterator[Coverage]:
         yield failed(error)
 

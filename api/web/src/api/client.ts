@@ -30,9 +30,18 @@ export function query(url: string, parameters: Record<string, string | number | 
   return text ? `${url}${url.includes("?") ? "&" : "?"}${text}` : url;
 }
 
-/** Return the message of an error response or a failed operation, followed by its remedy. */
-export function errorText(failure: { error?: string; err?: string; remedy?: string }): string {
-  return [failure.error, failure.err, failure.remedy].filter(Boolean).join(". ");
+interface Failure {
+  error?: string;
+  err?: string;
+  remedy?: string;
+  metadata?: { output?: unknown } | null;
+}
+
+/** Return the message of an error response or a failed operation, followed by its remedy or its command's output. */
+export function errorText(failure: Failure): string {
+  const message = [failure.error, failure.err, failure.remedy].filter(Boolean).join(". ");
+  const output = failure.metadata?.output;
+  return message && output && typeof output === "string" ? `${message}: ${output}` : message;
 }
 
 interface Options {
