@@ -19,6 +19,7 @@ from lxdnode.drivers.hardware import free_devices, inventory
 from lxdnode.drivers.hardware.free_devices import FreeDevices
 from lxdnode.drivers.hardware.types import Inventory
 from lxdnode.drivers.instance_type import CONTAINER
+from lxdnode.drivers.storage import registry
 from lxdnode.node.auth.trust import check_still_trusted
 from lxdnode.node.records.networks import find_network
 from lxdnode.node.server.environment import addresses_of, environment
@@ -128,6 +129,14 @@ def _environment(request: ApiRequest) -> dict[str, Any]:
 async def show_configuration_metadata(request: ApiRequest) -> Response:
     """Get the type, default and description of every configuration key."""
     return sync(config_metadata.describe_all())
+
+
+@blueprint.api_route(
+    "GET", "/1.0/metadata/storage-drivers", permission=Permission.CLIENT, response=list[registry.StorageDriver]
+)
+async def list_storage_drivers(request: ApiRequest) -> Response:
+    """List the storage drivers and what they can do, the most recommended first."""
+    return sync(registry.describe_all())
 
 
 @blueprint.api_route("PUT", "/1.0", permission=Permission.ADMIN, target=True, body=ServerPut, idempotent=True)

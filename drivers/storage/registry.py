@@ -1,8 +1,10 @@
 """Look up storage drivers by name."""
 
 import shutil
+from dataclasses import dataclass
 
 from lxdnode.drivers.errors import DriverError, with_remedy
+from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.btrfs.backups import BtrfsFormat
 from lxdnode.drivers.storage.btrfs.driver import Btrfs
@@ -25,6 +27,57 @@ CACHING_MOVES = (Btrfs.name,)
 """Those that keep the parents of a move for the way back. On ZFS, they would count towards the volume's size."""
 STREAM_FORMATS: dict[str, type[StreamFormat]] = {Btrfs.stream_format: BtrfsFormat, Zfs.stream_format: ZfsFormat}
 """The formats of optimized backups and migrations, by the name that a backup gives as its `backend`."""
+_DESCRIPTIONS = {
+    Zfs: ("ZFS", "Instant snapshots and copies, size limits, and replicas for failover", "ZFS pool or dataset"),
+    Btrfs: ("Btrfs", "Instant snapshots and copies, size limits, and replicas for failover", "btrfs directory"),
+    Lvm: ("LVM", "Instant snapshots, and a block device for each volume", "volume group"),
+    Ceph: ("Ceph", "Shared by all members. It needs a Ceph cluster", "OSD pool"),
+    Dir: ("Directory", "Plain files. Snapshots and copies are slow", "directory"),
+}
+"""The `title`, `description` and `existing_storage` of each driver, in the order in which we recommend them."""
+
+
+@dataclass(frozen=True)
+class StorageDriver:
+    """What a client needs to know about a storage driver.
+
+    Attributes:
+        title: The driver's name for people.
+        description: What the driver is good for.
+        existing_storage: What the storage is called that a new pool can take as its `source`, such as "volume group".
+        installed: This member has the driver's programs.
+        shared: All members see the same volumes, so instances fail over without replicas.
+        replicated: Volumes can be replicated to another member, so instances fail over without shared storage.
+        takes_disk: A pool can be created on a blank disk or in a loop file.
+        preallocates: The pool key `source.preallocate` reserves all space of a loop file at once.
+    """
+
+    name: str
+    title: str
+    description: str
+    existing_storage: str
+    installed: bool
+    shared: bool
+    replicated: bool
+    takes_disk: bool
+    preallocates: bool
+
+
+def describe_all() -> list[StorageDriver]:
+    """Describe all storage drivers for clients, the most recommended first."""
+    present = installed()
+    return [
+        StorageDriver(
+            driver.name,
+            *texts,
+            installed=driver in present,
+            shared=driver.is_shared,
+            replicated=driver.name in REPLICATING,
+            takes_disk=keys.is_pool_key_of(driver.name, "size"),
+            preallocates=keys.is_pool_key_of(driver.name, keys.PREALLOCATE),
+        )
+        for driver, texts in _DESCRIPTIONS.items()
+    ]
 
 
 def installed() -> list[type[Driver]]:

@@ -7,19 +7,13 @@ from typing import Any
 import click
 import yaml
 
-from lxdnode.node.cli import init_questions, installed_lxd, pool_source, preseed
+from lxdnode.node.cli import init_questions, installed_lxd, pool_source, preseed, storage_drivers
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.init_questions import (
-    DEFAULT_PORT,
-    OVERLAY,
-    PREALLOCATED,
-    PREFERRED_DRIVERS,
-    STORAGE_TOOLS,
-    TRASH_DAYS,
-)
+from lxdnode.node.cli.init_questions import DEFAULT_PORT, OVERLAY, PREALLOCATED, TRASH_DAYS
 from lxdnode.node.cli.output import progress
 from lxdnode.node.cli.protection import THRESHOLD, pool_problems
+from lxdnode.node.cli.storage_drivers import Drivers
 from lxdnode.node.settings.keys import HEALING_THRESHOLD, TRASH_RETENTION, is_wildcard, with_port
 
 _POOL = "default"
@@ -41,14 +35,9 @@ class _AutoOptions:
     def creates_storage(self) -> bool:
         return bool(self.storage_create_device or self.storage_create_loop)
 
-    def check(self) -> None:
+    def check(self, *, is_recommended: bool) -> None:
         """Raise click.UsageError, with LXD's text, if the options contradict each other."""
-        backend = self.storage_backend or "dir"
-        if backend not in STORAGE_TOOLS:
-            raise click.UsageError(
-                f"The requested backend '{backend}' isn't supported by lxd-node init: "
-                f"use one of {', '.join(STORAGE_TOOLS)}"
-            )
+        backend = self.storage_backend or (None if is_recommended else "dir")
         if backend == "dir" and (self.creates_storage or self.storage_pool):
             raise click.UsageError(
                 "None of --storage-pool, --storage-create-device or --storage-create-loop may be used with the 'dir' "
@@ -112,7 +101,7 @@ class _AutoOptions:
 @click.option(
     "--trust-password", metavar="TEXT", help="With --auto: password that lets clients add their certificates."
 )
-@click.option("--storage-backend", metavar="DRIVER", help=f"With --auto: {', '.join(STORAGE_TOOLS)} (default: dir).")
+@click.option("--storage-backend", metavar="DRIVER", help="With --auto: such as btrfs or zfs (default: dir).")
 @click.option("--storage-create-device", metavar="DEVICE", help="With --auto: create the pool on this block device.")
 @click.option(
     "--storage-create-loop",
@@ -153,19 +142,25 @@ def init(
         raise click.UsageError("Configuration flags require --auto or --recommended")
     if member is not None and not recommended:
         raise click.UsageError("--cluster requires --recommended")
-    if recommended:
-        options = _with_recommendations(options, is_cluster=member is not None)
-    options.check()
+    if member is not None:
+        options = _with_cluster_address(options)
+    options.check(is_recommended=recommended)
     client = Client(state_directory(directory))
     if dump:
         click.echo(yaml.safe_dump(preseed.dump(client), sort_keys=False), nl=False)
         return
     with progress("waiting for the daemon"):
         client.wait_ready(30)
+    drivers = storage_drivers.fetch(client)
+    if options.storage_backend and options.storage_backend not in drivers:
+        raise click.UsageError(
+            f"The requested backend '{options.storage_backend}' isn't supported by lxd-node init: "
+            f"use one of {', '.join(sorted(drivers))}"
+        )
     if from_yaml:
         document = _read()
     elif recommended:
-        document = _recommended(client, options, member)
+        document = _recommended(client, _with_recommended_driver(options, drivers), member)
     else:
         document = _defaults(client, options) if auto or minimal else init_questions.ask(client)
     with progress("setting up"):
@@ -174,7 +169,7 @@ def init(
         click.echo(_summary(document))
     # For a script, --auto is as silent as LXD's.
     if not from_yaml and (not (auto or minimal) or sys.stderr.isatty()):
-        for note in limitations(document):
+        for note in limitations(document, drivers):
             click.echo(f"Note: {note}", err=True)
     if hint := installed_lxd.client_hint(client.socket):
         click.echo(hint, err=True)
@@ -198,18 +193,22 @@ def _defaults(client: Client, options: _AutoOptions) -> preseed.Preseed:
     return document
 
 
-def _with_recommendations(options: _AutoOptions, *, is_cluster: bool) -> _AutoOptions:
-    """Fill in the driver and a cluster's address, or raise click.UsageError if the host offers none."""
-    installed = (driver for driver in PREFERRED_DRIVERS if driver in init_questions.installed_drivers())
-    driver = options.storage_backend or next(installed, None)
+def _with_cluster_address(options: _AutoOptions) -> _AutoOptions:
+    """Fill in the address of a cluster's first member, or raise click.UsageError if the host offers none."""
+    address = options.network_address or init_questions.outgoing_address()
+    if not address or is_wildcard(with_port(address)):
+        raise click.UsageError("Give the address at which the other members reach this server, with --address")
+    return replace(options, network_address=address)
+
+
+def _with_recommended_driver(options: _AutoOptions, drivers: Drivers) -> _AutoOptions:
+    """Fill in a storage driver that replicates, or raise click.UsageError if the server has none."""
+    driver = options.storage_backend or storage_drivers.recommended(drivers)
     if driver is None:
         raise click.UsageError("--recommended needs the tools of btrfs or ZFS. Run: apt install btrfs-progs")
-    if driver not in PREFERRED_DRIVERS:
+    if not drivers[driver]["replicated"]:
         raise click.UsageError(f"--recommended sets up btrfs or zfs. For {driver}, use --auto or the questions")
-    address = options.network_address or (init_questions.outgoing_address() if is_cluster else None)
-    if is_cluster and (not address or is_wildcard(with_port(address))):
-        raise click.UsageError("Give the address at which the other members reach this server, with --address")
-    return replace(options, storage_backend=driver, network_address=address)
+    return replace(options, storage_backend=driver)
 
 
 def _recommended(client: Client, options: _AutoOptions, member: str | None) -> preseed.Preseed:
@@ -250,11 +249,11 @@ def _summary(document: preseed.Preseed) -> str:
     return "\n".join(lines)
 
 
-def limitations(document: preseed.Preseed) -> list[str]:
+def limitations(document: preseed.Preseed, drivers: Drivers) -> list[str]:
     """Return what would keep the instances of a new server from failing over with their addresses, with remedies."""
     notes = []
     for pool in document.get("storage_pools", ()):
-        notes += pool_problems(pool, "Instances on it cannot fail over, which needs btrfs, ZFS or Ceph")
+        notes += pool_problems(pool, drivers, "Instances on it cannot fail over, which needs btrfs, ZFS or Ceph")
     for network in document.get("networks", ()):
         if network["type"] == "bridge":
             notes.append(

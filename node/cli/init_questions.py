@@ -4,8 +4,6 @@ Without a terminal, a script has the answers for `lxd init`, so it gets no furth
 """
 
 import ipaddress
-import os
-import shutil
 import socket
 import sys
 from collections.abc import Callable, Collection
@@ -15,18 +13,15 @@ from typing import Any
 import click
 import yaml
 
-from lxdnode.node.cli import installed_lxd, pool_source
+from lxdnode.node.cli import installed_lxd, pool_source, storage_drivers
 from lxdnode.node.cli.client import ApiError, Client
 from lxdnode.node.cli.join import choose_disk, confirm_certificate, decode_token, fetch_certificate
 from lxdnode.node.cli.preseed import Preseed
 from lxdnode.node.cli.protection import THRESHOLD
+from lxdnode.node.cli.storage_drivers import Driver
 from lxdnode.node.settings.keys import HEALING_THRESHOLD, TRASH_RETENTION, with_port
 
 DEFAULT_PORT = 8443
-STORAGE_TOOLS = {"btrfs": "mkfs.btrfs", "ceph": "rbd", "dir": "", "lvm": "lvcreate", "zfs": "zpool"}
-"""The storage drivers, each with a command that shows whether its tools are installed."""
-PREFERRED_DRIVERS = ("zfs", "btrfs")
-"""The drivers that replicate, and so need no shared storage for failover. The first installed one is the default."""
 PREALLOCATED = {"source.preallocate": "true"}
 OVERLAY = "overlay0"
 TRASH_DAYS = 7
@@ -138,26 +133,24 @@ def _ask_storage(client: Client, preseed: Preseed) -> dict[str, _Config]:
     if not click.confirm("Do you want to configure a new storage pool?", default=not existing):
         return {}
     name = click.prompt("Name of the new storage pool", default="default", value_proc=_unused_name(existing))
-    drivers = installed_drivers()
-    default = next((driver for driver in PREFERRED_DRIVERS if driver in drivers), "dir")
-    driver = click.prompt("Name of the storage backend to use", type=click.Choice(drivers), default=default)
-    config = {} if driver == "dir" else _ask_ceph() if driver == "ceph" else _ask_pool_source(name, driver, client)
+    drivers = storage_drivers.fetch(client)
+    installed = click.Choice(sorted(driver["name"] for driver in drivers.values() if driver["installed"]))
+    default = storage_drivers.recommended(drivers) or "dir"
+    driver = click.prompt("Name of the storage backend to use", type=installed, default=default)
+    config: _Config = {}
+    if drivers[driver]["takes_disk"]:
+        config = _ask_pool_source(name, drivers[driver], client)
+    elif driver == "ceph":
+        config = _ask_ceph()
     preseed["storage_pools"] = [{"name": name, "driver": driver, "config": config}]
     return {"root": {"type": "disk", "path": "/", "pool": name}}
 
 
-def installed_drivers() -> list[str]:
-    """Return the storage drivers whose tools this host has."""
-    path = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"  # The daemon's PATH has these; a user's may not.
-    return [driver for driver, tool in STORAGE_TOOLS.items() if not tool or shutil.which(tool, path=path)]
-
-
-def _ask_pool_source(name: str, driver: str, client: Client) -> _Config:
-    if not click.confirm(f"Create a new {driver} pool?", default=True):
-        kind = {"btrfs": "btrfs directory", "lvm": "volume group", "zfs": "ZFS pool or dataset"}[driver]
-        return {"source": click.prompt(f"Name of the existing {kind}")}
+def _ask_pool_source(name: str, driver: Driver, client: Client) -> _Config:
+    if not click.confirm(f"Create a new {driver['name']} pool?", default=True):
+        return {"source": click.prompt(f"Name of the existing {driver['existing_storage']}")}
     if sys.stdin.isatty():
-        is_preallocated = driver in PREFERRED_DRIVERS
+        is_preallocated = driver["preallocates"]
         config = pool_source.ask(client, name, is_preallocated=is_preallocated)
         return config | (PREALLOCATED if is_preallocated else {})  # Beside a disk, it is for members that join.
     if click.confirm("Would you like to use an existing empty block device (a disk or partition)?", default=False):

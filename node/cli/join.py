@@ -13,7 +13,7 @@ from urllib.parse import quote
 import click
 import msgspec
 
-from lxdnode.node.cli import pool_source
+from lxdnode.node.cli import pool_source, storage_drivers
 from lxdnode.node.cli.client import ApiError, Client
 from lxdnode.node.settings.keys import ADDRESS, CLUSTER_ADDRESS, is_wildcard, with_port
 from lxdnode.node.tls.fingerprint import fingerprint_of_pem
@@ -70,7 +70,7 @@ def choose_disk(client: Client, text: str, given: list[dict[str, str]]) -> list[
         given: The user's own entries. Those for the pool are respected.
     """
     pool = _root_pool(text.strip())
-    if not pool or pool["driver"] not in pool_source.DRIVERS:
+    if not pool or not storage_drivers.fetch(client).get(pool["driver"], {}).get("takes_disk"):
         return []
     entry = {"entity": "storage-pool", "name": pool["name"]}
     is_given = any(entry.items() <= one.items() and one["key"] in ("source", "size") for one in given)

@@ -11,8 +11,6 @@ from lxdnode.drivers.config import format_size
 from lxdnode.node.cli.client import ApiError, Client
 from lxdnode.node.cli.output import escape_unprintable
 
-DRIVERS = ("btrfs", "lvm", "zfs")
-"""The drivers that take a disk or a loop file."""
 _FILE = "file"
 _MIN_GIB = 5
 _MAX_GIB = 30

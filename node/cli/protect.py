@@ -12,7 +12,7 @@ from urllib.parse import parse_qs, quote, unquote, urlencode, urlsplit
 import click
 
 from lxdnode.drivers.config import is_true
-from lxdnode.node.cli import protection
+from lxdnode.node.cli import protection, storage_drivers
 from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
@@ -23,7 +23,6 @@ Json = Mapping[str, Any]
 
 _SCHEDULE = "backups.schedule"
 _RESTRICTION = "restricted.backups"
-_SHARED_DRIVER = "ceph"
 _SETTLE_TIME = 30.0
 """Seconds after the first replication within which an instance must be listed as protected."""
 _POLL_INTERVAL = 0.25
@@ -147,8 +146,10 @@ class _Protector:
         self._name = name
         self._option = f" --project {shlex.quote(project)}"  # The current project of lxc may be another.
         self._pools = {pool["name"]: pool for pool in self._get("storage-pools", recursion="1")}
+        self._drivers = storage_drivers.fetch(client)
+        self._shared_pools = {name for name, pool in self._pools.items() if self._drivers[pool["driver"]]["shared"]}
         volumes = self._get("storage-volumes", "custom", recursion="1")
-        local = (one for one in volumes if self._pools.get(one["pool"], {}).get("driver") != _SHARED_DRIVER)
+        local = (volume for volume in volumes if volume["pool"] not in self._shared_pools)
         self.instances = {one: self._get("instances", one) for one in group_of(name, project, local)}
         self._forward: dict[str, Any] = {}
         self._network = ""
@@ -163,7 +164,8 @@ class _Protector:
     def failover_problems(self) -> list[str]:
         """Return what the cluster and the pools lack for failover."""
         problems = protection.cluster_problems(self._client)
-        fit = next((name for name, pool in self._pools.items() if not protection.pool_problems(pool)), "")
+        suitable = (name for name, pool in self._pools.items() if not protection.pool_problems(pool, self._drivers))
+        fit = next(suitable, "")
         if not fit:
             problems.append("no storage pool can be replicated. Run: lxc storage create POOL btrfs")
         suggested: list[str] = []  # A shared volume is copied only once.
@@ -173,7 +175,7 @@ class _Protector:
                     commands = [one for one in _move_commands(instance, device, fit or "POOL") if one not in suggested]
                     suggested += commands
                     remedy = self._remedy(" and ".join(self.instances) if disk.get("source") else name, commands)
-                    problems += protection.pool_problems(self._pools[disk["pool"]], remedy)
+                    problems += protection.pool_problems(self._pools[disk["pool"]], self._drivers, remedy)
         return problems
 
     def _remedy(self, names: str, commands: Iterable[str]) -> str:
@@ -250,9 +252,9 @@ class _Protector:
         """Replicate the instances, and return their failover status once they would fail over."""
         statuses = []
         for name, instance in self.instances.items():
-            pools = (self._pools.get(device.get("pool"), {}) for device in instance["expanded_devices"].values())
+            pools = self._pools.keys() & {device.get("pool") for device in instance["expanded_devices"].values()}
             with progress(f"replicating {name}"):
-                if any(pool and pool["driver"] != _SHARED_DRIVER for pool in pools):
+                if pools - self._shared_pools:
                     self._client.request("POST", self._url("instances", name, "replica"))
                 statuses.append(self._settled_status(name))
         return statuses

@@ -9,12 +9,12 @@ from typing import Any
 from urllib.parse import quote, urlencode
 
 from lxdnode.node.cli.client import ApiError, Client
+from lxdnode.node.cli.storage_drivers import Drivers
 
 FAILOVER = "cluster.failover"
 THRESHOLD = "30"
 """The recommended `cluster.healing_threshold`, in seconds."""
 _MIN_MEMBERS = 3
-_DRIVERS = ("btrfs", "ceph", "zfs")
 
 
 def cluster_problems(client: Client) -> list[str]:
@@ -46,9 +46,12 @@ def missing_in_cluster(config: Mapping[str, Any], members: int) -> list[str]:
     return problems
 
 
-def pool_problems(pool: Mapping[str, Any], remedy: str = "Use btrfs, ZFS or Ceph") -> list[str]:
+def pool_problems(pool: Mapping[str, Any], drivers: Drivers, remedy: str = "Use btrfs, ZFS or Ceph") -> list[str]:
     """Return why the data in a storage pool, as the API shows it, cannot fail over."""
-    return [] if pool["driver"] in _DRIVERS else [f'the pool "{pool["name"]}" cannot be replicated. {remedy}']
+    driver = drivers[pool["driver"]]
+    if driver["replicated"] or driver["shared"]:
+        return []
+    return [f'the pool "{pool["name"]}" cannot be replicated. {remedy}']
 
 
 def require(name: str, problems: Sequence[str]) -> None:

@@ -86,7 +86,7 @@ _VOLUMES = "storage-pools/x/volumes"
 _RULES = [
     (r"GET (/|/1.0|/healthz|/readyz|/ui.*|/.well-known/.*|/internal/transaction)|\w+ /oidc/.*", ANYONE),
     (r"\w+ /internal/(acme|(containers|volumes|images|backup-targets)/.*|.*/(problems|refetch|chunks))", MEMBER),
-    (r"GET (metadata/configuration|cluster(/(members|groups)(/x)?)?|auth/(roles|identities/current))", ANYONE),
+    (r"GET (metadata/[a-z-]+|cluster(/(members|groups)(/x)?)?|auth/(roles|identities/current))", ANYONE),
     (r"GET (certificates|logins|downloads/.*)|POST (logins|downloads)", ANYONE),
     (r"GET auth/identities(/x)?|POST (logins/password|auth/invitations/(show|accept))", ANYONE),
     (r"POST auth/identities/tls", "create identities"),

@@ -4,7 +4,8 @@ import * as protection from "./protection";
 import { FAILOVER, KEEP, SCHEDULE, THRESHOLD } from "./protection";
 
 const pools = ["dir", "btrfs", "ceph"].map((driver) => ({ name: driver, driver }));
-const ready = { members: 3, pools, server: { [THRESHOLD]: "30" }, hasTarget: true };
+const drivers = pools.map(({ driver: name }) => ({ name, shared: name === "ceph", replicated: name === "btrfs" }));
+const ready = { members: 3, pools, drivers, server: { [THRESHOLD]: "30" }, hasTarget: true };
 
 test.each<[Partial<protection.Prerequisites>, Config, string]>([
   [{}, { pool: "btrfs" }, ""],
@@ -32,7 +33,7 @@ test("a group follows the local volumes of one project", () => {
     volume("ceph", "a", "e"),
     volume("dir", "f"),
   ];
-  expect(protection.groupOf([first], all, pools, "default")).toEqual(["a", "b", "c", "d"]);
+  expect(protection.groupOf([first], all, ready, "default")).toEqual(["a", "b", "c", "d"]);
 });
 
 const on = { [FAILOVER]: "true" };

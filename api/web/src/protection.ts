@@ -1,6 +1,6 @@
 /** What failover and backups need, and which keys set them. The server has the last word. */
 
-import type { Config, Devices, Instance, Pool, Volume } from "./api/types";
+import type { Config, Devices, Instance, Pool, StorageDriver, Volume } from "./api/types";
 import { isTrue } from "./rights";
 import { permits } from "./instanceConfig";
 
@@ -9,8 +9,6 @@ export const SCHEDULE = "backups.schedule";
 export const KEEP = "security.protection.delete";
 export const THRESHOLD = "cluster.healing_threshold";
 export const SCHEDULES: Config = { "@hourly": "Hourly", "@daily": "Daily", "@weekly": "Weekly", "@never": "Never" };
-const SHARED_DRIVER = "ceph";
-const DRIVERS = ["btrfs", "zfs", SHARED_DRIVER];
 
 /** A missing prerequisite. `remedy` names the button or link that leads to it. */
 export interface Problem {
@@ -22,23 +20,25 @@ export interface Problem {
 export interface Prerequisites {
   members: number;
   pools: Pick<Pool, "name" | "driver">[];
+  drivers: Pick<StorageDriver, "name" | "shared" | "replicated">[];
   server?: Config;
   project?: Config;
   hasTarget?: boolean;
 }
 
 /** Return why instances with these devices could not fail over. */
-export function failoverProblems({ members, pools, server }: Prerequisites, devices: Devices[]): Problem[] {
+export function failoverProblems({ members, pools, drivers, server }: Prerequisites, devices: Devices[]): Problem[] {
   const problems: Problem[] = [];
   if (members < 3)
     problems.push({ text: "Failover needs a cluster of three members. One can be a witness.", remedy: "members" });
   else if (server && !Number(server[THRESHOLD]))
     problems.push({ text: "Failover is switched off for the cluster.", remedy: "threshold" });
   const all = devices.flatMap((one) => Object.values(one));
-  const fit = pools.find((pool) => DRIVERS.includes(pool.driver));
+  const suitable = drivers.filter((driver) => driver.shared || driver.replicated).map((driver) => driver.name);
+  const fit = pools.find((pool) => suitable.includes(pool.driver));
   const advice = fit ? `Use the pool ${fit.name} instead.` : "That needs a pool on btrfs, ZFS or Ceph.";
   for (const { name, driver } of pools) {
-    if (!DRIVERS.includes(driver) && all.some((device) => device.pool === name))
+    if (!suitable.includes(driver) && all.some((device) => device.pool === name))
       problems.push({ text: `The pool ${name} cannot be replicated. ${advice}` });
   }
   for (const { type, source } of all) {
@@ -61,9 +61,10 @@ export function refuse(problems: Problem[]): void {
 }
 
 /** Return the sorted instances of a project that use one of the `first` volumes, or share one with those that do. */
-export function groupOf(first: Volume[], all: Volume[], pools: Prerequisites["pools"], project: string): string[] {
+export function groupOf(first: Volume[], all: Volume[], { pools, drivers }: Prerequisites, project: string): string[] {
+  const shared = drivers.filter((driver) => driver.shared).map((driver) => driver.name);
   const usersOf = (volume: Volume) => {
-    if (pools.some((pool) => pool.name === volume.pool && pool.driver === SHARED_DRIVER)) return [];
+    if (pools.some((pool) => pool.name === volume.pool && shared.includes(pool.driver))) return [];
     return volume.used_by.flatMap((url) => instanceAt(url, project) ?? []);
   };
   const group = new Set(first.flatMap(usersOf));

@@ -37,13 +37,12 @@ test.each([
 ])("a pool at %s with %j", (place, detail, config) => expect(poolConfig(place, detail)).toEqual(config));
 
 test.each([
-  ["btrfs", [OWN, EXISTING], "true"],
-  ["zfs", ["/dev/sdb"], "true"],
-  ["zfs", [EXISTING], undefined],
-  ["lvm", [OWN], undefined],
-  ["dir", [OWN], undefined],
-])("the preallocation for %s at %j", (driver, places, value) =>
-  expect(preallocation(driver, places)["source.preallocate"]).toBe(value),
+  [true, [OWN, EXISTING], "true"],
+  [true, ["/dev/sdb"], "true"],
+  [true, [EXISTING], undefined],
+  [false, [OWN], undefined],
+])("the key for a driver that preallocates (%s) at %j", (preallocates, places, value) =>
+  expect(preallocation({ preallocates }, places)["source.preallocate"]).toBe(value),
 );
 
 test.each([

@@ -1,6 +1,6 @@
 /** The decisions behind the dialogs that create pools and networks, and that enable clustering. */
 
-import type { Config, FreeInterface } from "./api/types";
+import type { Config, FreeInterface, StorageDriver } from "./api/types";
 
 /** A pool's or network's own configuration on each member. A standalone server is the only one, named "". */
 export type PerMember = [member: string, config: Config][];
@@ -31,13 +31,10 @@ export function poolConfig(place: string, detail: string): Config {
   return { source: isDisk(place) ? place : detail };
 }
 
-/** The drivers whose loop files get all their space at once, as after `lxd-node init`. */
-export const PREALLOCATED = ["btrfs", "zfs"];
-
 /** Return the key that keeps a host's disk from filling up under a loop file. Beside disks, it is for later members. */
-export function preallocation(driver: string, places: string[]): Config {
+export function preallocation(driver: Pick<StorageDriver, "preallocates">, places: string[]): Config {
   const isNew = places.some((place) => place !== EXISTING);
-  return isNew && PREALLOCATED.includes(driver) ? { "source.preallocate": "true" } : {};
+  return isNew && driver.preallocates ? { "source.preallocate": "true" } : {};
 }
 
 /** Return the interfaces for a type of network. A bridge or an instance would take the host's addresses away. */

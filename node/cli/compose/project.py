@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from lxdnode.node.cli import protection
+from lxdnode.node.cli import protection, storage_drivers
 from lxdnode.node.cli.client import ApiError, Client
 from lxdnode.node.cli.compose.model import GRACE, SERVICE, Json, Owner, Site
 from lxdnode.node.cli.output import progress
@@ -90,6 +90,7 @@ class Project:
             project=self.get("projects", self.owner.project)["config"],
             profile=profile,
             pool=self.get("storage-pools", pool) if pool else {},
+            drivers=storage_drivers.fetch(self.client),
             failover_problems=tuple(protection.cluster_problems(self.client)),
             member=server["environment"]["server_name"] if is_clustered else "",
             instances=instances,

@@ -243,13 +243,14 @@ class _Translation:
                 self._problems.append(f'{service.name}: "{seen[service.instance]}" has the same instance. Rename one')
 
     def _check_protection(self, services: tuple[Service, ...]) -> None:
-        problems = [*self._site.failover_problems, *protection.pool_problems(self._site.pool)]
+        pool = self._site.pool
+        problems = [*self._site.failover_problems, *protection.pool_problems(pool, self._site.drivers)]
         for tie in sorted({tie for service in services for tie in service.ties}):
             names = ", ".join(service.name for service in services if tie in service.ties)
             if tie == "host":
                 problems.append(f"{names} would depend on files of this host. Use named volumes")
             elif "," in names and tie.startswith("volume"):
-                if self._site.pool["driver"] == "ceph":  # Only instances that share a local volume form a group.
+                if self._site.drivers[pool["driver"]]["shared"]:  # Only a local volume makes its instances a group.
                     problems.append(f"{names} share the {tie}, and so cannot fail over on Ceph. Use btrfs or ZFS")
             elif "," in names:
                 problems.append(f"{names} would lose each other on the {tie}, which is a bridge. Use an overlay")

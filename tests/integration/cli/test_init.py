@@ -287,7 +287,6 @@ def test_all_unknown_preseed_fields_are_reported(fresh: Daemon) -> None:
         ("--dump --preseed", "Can't use --dump and --preseed together"),
         ("--storage-backend=dir", "Configuration flags require --auto"),
         ("--preseed --network-address=::", "Configuration flags require --auto"),
-        ("--auto --storage-backend=tape", "The requested backend 'tape' isn't supported"),
         ("--auto --storage-pool=p", "may be used with the 'dir' backend"),
         ("--auto --storage-backend=dir --storage-create-loop=1", "may be used with the 'dir' backend"),
         ("--auto --storage-create-device=/dev/x", "may be used with the 'dir' backend"),
@@ -295,7 +294,6 @@ def test_all_unknown_preseed_fields_are_reported(fresh: Daemon) -> None:
         (f"--auto {BTRFS} --storage-create-loop=0", "not in the range"),
         ("--auto --recommended", "Can't use --auto and --recommended together"),
         ("--auto --cluster=alpha", "--cluster requires --recommended"),
-        ("--recommended --storage-backend=dir", "sets up btrfs or zfs"),
         (f"--recommended {BTRFS} --cluster=alpha --address=::", "at which the other members reach"),
         ("--auto --network-port=1", "--network-port can't be used without --network-address"),
         ("--auto --trust-password=x", "--trust-password can't be used without --network-address"),
@@ -305,6 +303,16 @@ def test_all_unknown_preseed_fields_are_reported(fresh: Daemon) -> None:
 def test_conflicting_options_are_rejected(tmp_path: Path, options: str, error: str) -> None:
     result = CliRunner().invoke(init, [f"--dir={tmp_path}", *options.split()])
     assert result.exit_code == 2 and error in result.output
+
+
+def test_unknown_or_unsuitable_driver_is_rejected(fresh: Daemon) -> None:
+    for options, error in (
+        ("--auto --storage-backend=tape", b"'tape' isn't supported by lxd-node init: use one of btrfs, ceph, dir,"),
+        ("--recommended --storage-backend=dir", b"sets up btrfs or zfs"),
+    ):
+        result = fresh.command("init", *options.split(), check=False)
+        assert result.returncode == 2 and error in result.stderr
+    assert fresh.get("/1.0/storage-pools") == []
 
 
 def test_questions_offer_an_overlay_for_a_new_cluster(directory: Path) -> None:

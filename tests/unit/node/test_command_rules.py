@@ -20,6 +20,7 @@ from lxdnode.node.cli.compose.model import SERVICE, Owner, Site, Stack
 from lxdnode.node.cli.compose.plan import Step
 from lxdnode.node.cli.compose.project import Project
 from lxdnode.node.tls.keypair import generate
+from tests.harness.storage_drivers import DRIVERS
 
 ROOT = Path(__file__).parents[3]
 
@@ -84,6 +85,7 @@ RESPONSES: dict[str, Any] = {
     "/1.0/backup-status": {"subjects": [ROW | {"status": "OK"}]},
     "/1.0/metadata/configuration": {"entities": {"server": {"entitlements": [ROW]}}},
     "/1.0/cluster/members/[^/]+/evacuation": {"instances": [ROW], "addresses": [ROW]},
+    "/1.0/metadata/storage-drivers": list(DRIVERS.values()),
     "/1.0/storage-pools": [],
     "/internal/backup-recovery/plan": _fields("pools steps lost configuration", [])
     | {"is_begun": False, "created_at": 1},

@@ -19,12 +19,14 @@ from lxdnode.node.cli.compose.model import IMAGE, INACTIVE, PENDING, PULLED, Jso
 from lxdnode.node.cli.compose.translation import translate
 from lxdnode.node.projects import restrictions
 from lxdnode.node.records.projects import Project
+from tests.harness.storage_drivers import DRIVERS
 
 OWNER = Owner("shop")
 NETWORK = OWNER.network_name("default")
 SITE = Site(
     profile={"eth0": {"type": "nic", "network": "lxdbr0"}},
     pool={"name": "fast", "driver": "btrfs", "config": {}},
+    drivers=DRIVERS,
     networks={"lxdbr0": {"name": "lxdbr0", "type": "bridge", "config": {}}},
     member="m1",
 )

@@ -7,6 +7,7 @@ import pytest
 from lxdnode.node.cli import protection
 from lxdnode.node.cli.init import limitations
 from lxdnode.node.cli.protect import costs, group_of
+from tests.harness.storage_drivers import DRIVERS
 
 
 @pytest.mark.parametrize(
@@ -54,7 +55,7 @@ def test_each_missing_prerequisite_has_its_command(config: dict[str, str], membe
     ],
 )
 def test_init_says_what_its_result_lacks_for_failover(document: Any, notes: list[str]) -> None:
-    for text, note in zip(limitations(document), notes, strict=True):
+    for text, note in zip(limitations(document, DRIVERS), notes, strict=True):
         assert note in text
 
 

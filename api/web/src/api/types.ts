@@ -49,6 +49,7 @@ export type RestoreChange = Schemas["RestoreChange"];
 export type Role = Schemas["Role"];
 export type ClusterStatus = Schemas["ClusterStatus"];
 export type Snapshot = Schemas["Snapshot"];
+export type StorageDriver = Schemas["StorageDriver"];
 export type TrashEntry = Schemas["TrashEntry"];
 export type UsageHistory = Schemas["UsageHistory"];
 export type UsageSample = Schemas["UsageSample"];
@@ -85,7 +86,6 @@ export interface Server {
     addresses?: string[];
     server_name: string;
     server_clustered: boolean;
-    storage_supported_drivers?: { Name: string }[];
   };
 }
 

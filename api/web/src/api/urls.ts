@@ -13,6 +13,7 @@ export const server = {
   root: "/1.0",
   events: "/1.0/events",
   configurationKeys: "/1.0/metadata/configuration",
+  storageDrivers: "/1.0/metadata/storage-drivers",
   failover: "/1.0/cluster/failover",
   cluster: "/1.0/cluster",
   freeDevices: "/1.0/resources/free",

@@ -215,7 +215,7 @@ function Form({ images }: { images: Image[] }) {
     const attached = Object.values(plan.devices)
       .flatMap((device) => settings.namesakes(choices.volumes, device.pool, settings.volumeName(device)))
       .filter((one) => settings.isOn(one, draft.target));
-    const group = protection.groupOf(attached, choices.volumes, facts.pools, project);
+    const group = protection.groupOf(attached, choices.volumes, facts, project);
     const devices = { ...inherited, ...plan.devices, ...plan.later };
     return [{ ...plan, group }, [...protection.failoverProblems(facts, [devices]), ...problems]];
   };

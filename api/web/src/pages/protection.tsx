@@ -6,7 +6,17 @@ import { Link } from "react-router-dom";
 import { call, get, query, start } from "../api/client";
 import { messageOf } from "../api/live";
 import { readInstance, setKeys, urlOf, withUndo } from "../api/steps";
-import type { BackupStatus, Instance, Listener, Named, Network, Pool, Server, Volume } from "../api/types";
+import type {
+  BackupStatus,
+  Instance,
+  Listener,
+  Named,
+  Network,
+  Pool,
+  Server,
+  StorageDriver,
+  Volume,
+} from "../api/types";
 import * as urls from "../api/urls";
 import { Action, DialogAction, type Values, notify } from "../components/actions";
 import { Check, Input, Load, Notice, Select } from "../components/basics";
@@ -25,9 +35,10 @@ const read = async <T,>(url: string, project?: string) => (await get<T>(query(ur
 
 /** Read what failover and backups in a project depend on. */
 export async function readPrerequisites({ isAdmin, isClustered, may }: Scope, project: string) {
-  const [members, pools, server, projects, status, targets] = await Promise.all([
+  const [members, pools, drivers, server, projects, status, targets] = await Promise.all([
     isClustered ? read<string[]>(urls.members.all) : [],
     may("view", "profiles", project) ? read<Pool[]>(urls.pools.expanded, project) : [],
+    read<StorageDriver[]>(urls.server.storageDrivers),
     isAdmin ? read<Server>(urls.server.root) : undefined,
     read<Named[]>(urls.projects.expanded),
     may("view", "instances", project) ? read<BackupStatus>(urls.offsiteBackups.status, project) : undefined,
@@ -37,6 +48,7 @@ export async function readPrerequisites({ isAdmin, isClustered, may }: Scope, pr
   return {
     members: members.length,
     pools,
+    drivers,
     server: server?.config,
     project: projects.find((one) => one.name === project)?.config,
     hasTarget: targets ? targets.length > 0 : subjects.length ? subjects.some((one) => one.target) : undefined,
@@ -70,7 +82,7 @@ async function readProtection(scope: Scope, identity: Identity) {
     may("view", "storage_volumes", project) ? read<Volume[]>(urls.volumes.custom, project) : [],
   ]);
   const own = volumes.filter((one) => one.used_by.some((url) => protection.instanceAt(url, project) === name));
-  const names = protection.groupOf(own, volumes, known.pools, project).filter((one) => one !== name);
+  const names = protection.groupOf(own, volumes, known, project).filter((one) => one !== name);
   const others = await Promise.all(names.map((other) => readInstance({ name: other, project })));
   const seesForwards =
     may("edit", "networks", project) || (project === scope.project && scope.hasOwnNetworks && may("view", "networks"));

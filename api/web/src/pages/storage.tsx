@@ -5,13 +5,13 @@ import { useState } from "react";
 import { useNavigate } from "react-router-dom";
 import { call, get, path, query } from "../api/client";
 import { useApi, useLive } from "../api/live";
-import type { Named, Pool, PoolResources, Server, Volume, VolumeState } from "../api/types";
+import type { Named, Pool, PoolResources, StorageDriver, Volume, VolumeState } from "../api/types";
 import * as urls from "../api/urls";
 import { DialogAction, type Values } from "../components/actions";
 import { Badge, Check, Facts, Input, Meter, Notice, Select } from "../components/basics";
 import { useNames, useScope, useTargets } from "../context";
 import * as format from "../format";
-import { EXISTING, OWN, PREALLOCATED, creationSteps, filled, isDisk, poolConfig, preallocation } from "../provision";
+import { EXISTING, OWN, creationSteps, filled, isDisk, poolConfig, preallocation } from "../provision";
 import { Snapshots } from "./Snapshots";
 import { BackupsOf } from "./backups";
 import { useMemberChoice } from "./configuration";
@@ -29,23 +29,8 @@ import { DESCRIPTION, DetailPage, ListPage, USED_BY } from "./resource";
 
 /** Seconds between readings of the usage, whose changes cause no events. */
 const USAGE_SECONDS = 30;
-const SHARED = "ceph";
-/** The drivers, best first, with what they are good for and what their existing storage is called. */
-const DRIVERS: Record<string, { label: string; help: string; existing: string }> = {
-  zfs: {
-    label: "ZFS",
-    help: "Instant snapshots and copies, size limits, and replicas for failover",
-    existing: "ZFS pool or dataset",
-  },
-  btrfs: {
-    label: "Btrfs",
-    help: "Instant snapshots and copies, size limits, and replicas for failover",
-    existing: "btrfs directory",
-  },
-  lvm: { label: "LVM", help: "Instant snapshots, and a block device for each volume", existing: "volume group" },
-  [SHARED]: { label: "Ceph", help: "Shared by all members. It needs a Ceph cluster", existing: "" },
-  dir: { label: "Directory", help: "Plain files. Snapshots and copies are slow", existing: "directory" },
-};
+
+const useDrivers = () => useApi<StorageDriver[]>(urls.server.storageDrivers).data;
 
 const share = (used: number, total: number) => ({
   fraction: used / total,
@@ -56,14 +41,15 @@ const share = (used: number, total: number) => ({
 function usePoolSpace(pool: Pool) {
   const { api, isClustered } = useScope();
   const offline = useLive((live) => live.health)?.offline ?? [];
-  const members = isClustered && pool.driver !== SHARED ? pool.locations.filter((one) => !offline.includes(one)) : [""];
+  const driver = useDrivers()?.find(({ name }) => name === pool.driver);
+  const members = isClustered && !driver?.shared ? pool.locations.filter((one) => !offline.includes(one)) : [""];
   const results = useQueries({
     queries: members.map((target) => {
       const url = api(urls.pools.resources(pool.name), { target });
       return {
         queryKey: [url],
         queryFn: () => get<PoolResources>(url),
-        enabled: pool.status !== "Pending",
+        enabled: driver !== undefined && pool.status !== "Pending",
         refetchInterval: 1000 * USAGE_SECONDS,
       };
     }),
@@ -115,18 +101,20 @@ export function Pools() {
 
 export function CreatePool() {
   const { api } = useScope();
+  const drivers = useDrivers()?.filter((driver) => driver.installed);
+  if (!drivers) return null;
   const create = async (values: Values) => {
     const { text } = values;
     const name = text("name");
-    const driver = text("driver");
-    const members = driver === SHARED ? [] : membersOf(values);
+    const driver = drivers.find((driver) => driver.name === text("driver"))!;
+    const members = driver.shared ? [] : membersOf(values);
     const ceph = filled({ "ceph.cluster_name": text("ceph"), "ceph.osd.pool_name": text("osd") });
     const places = members.map((member) => text(`place/${member}`));
     const steps = creationSteps(
       { ...ceph, ...preallocation(driver, places), ...advancedOf(values) },
       members.map((member, at) => [member, poolConfig(places[at], text(`detail/${member}`))]),
     );
-    const body = { name, driver, description: text("description") };
+    const body = { name, driver: driver.name, description: text("description") };
     await createOnMembers(urls.pools.all, urls.pools.one(name), body, steps);
     await addToProfile(values, api(urls.profiles.one("default")), { root: { type: "disk", path: "/", pool: name } });
   };
@@ -139,15 +127,13 @@ export function CreatePool() {
       done="Created the pool"
       run={create}
     >
-      <PoolFields />
+      <PoolFields drivers={drivers} />
     </DialogAction>
   );
 }
 
-function PoolFields() {
-  const installed = useApi<Server>(urls.server.root).data?.environment?.storage_supported_drivers ?? [];
-  const drivers = Object.keys(DRIVERS).filter((name) => name === "dir" || installed.some((one) => one.Name === name));
-  const [driver, setDriver] = useState(drivers.find((one) => one !== SHARED)!);
+function PoolFields({ drivers }: { drivers: StorageDriver[] }) {
+  const [driver, setDriver] = useState(drivers.find((driver) => !driver.shared)!);
   const [places, setPlaces] = useState<Record<string, string>>({});
   const erased = Object.entries(places)
     .filter(([, place]) => isDisk(place))
@@ -160,15 +146,15 @@ function PoolFields() {
       <Select
         label="Driver"
         name="driver"
-        help={DRIVERS[driver].help}
-        options={drivers.map((one) => [one, DRIVERS[one].label])}
-        value={driver}
+        help={driver.description}
+        options={drivers.map(({ name, title }) => [name, title])}
+        value={driver.name}
         onChange={({ target }) => {
-          setDriver(target.value);
+          setDriver(drivers.find(({ name }) => name === target.value)!);
           setPlaces({});
         }}
       />
-      {driver === SHARED ? (
+      {driver.name === "ceph" ? (
         <>
           <Input label="Ceph cluster" name="ceph" placeholder="ceph" />
           <Input label="OSD pool" name="osd" placeholder="As this pool's name" />
@@ -185,7 +171,7 @@ function PoolFields() {
           )}
         </MemberRows>
       )}
-      {driver !== SHARED && driver !== "dir" && (
+      {driver.takes_disk && (
         <small>Only blank disks are listed: one with partitions or a file system is never erased.</small>
       )}
       {/* Its key withdraws the consent when the disks change. A disk without a signature can still hold data. */}
@@ -204,8 +190,8 @@ function PlaceChoice({
   driver,
   place,
   onChange,
-}: MemberRow & { driver: string; place: string; onChange: (place: string) => void }) {
-  const isDirectory = driver === "dir";
+}: MemberRow & { driver: StorageDriver; place: string; onChange: (place: string) => void }) {
+  const isDirectory = !driver.takes_disk;
   const disks = (isDirectory ? [] : (devices?.disks ?? [])).map((disk): [string, string] => [
     disk.path,
     [disk.path, format.bytes(disk.size), disk.model].filter(Boolean).join(" · "),
@@ -214,7 +200,7 @@ function PlaceChoice({
   if (isDisk(place) && !disks.some(([disk]) => disk === place)) disks.push([place, place]);
   const name = `detail/${member}`;
   // The server's automatic size is meant for sparse files. Reserving it could fill the host's disk.
-  const size = PREALLOCATED.includes(driver)
+  const size = driver.preallocates
     ? { required: true, defaultValue: 10, help: "Reserved at once. It can grow later" }
     : { placeholder: "Automatic" };
   return (
@@ -226,14 +212,14 @@ function PlaceChoice({
         options={[
           [OWN, isDirectory ? "In the state directory" : "A file in the state directory"],
           ...disks,
-          [EXISTING, `An existing ${DRIVERS[driver].existing}`],
+          [EXISTING, `An existing ${driver.existing_storage}`],
         ]}
         value={place}
         onChange={(event) => onChange(event.target.value)}
       />
       {place === OWN && !isDirectory && (
         <Input
-          key={driver}
+          key={driver.name}
           label="Size in GiB"
           aria-label={`Size in GiB${suffix}`}
           name={name}
@@ -341,6 +327,7 @@ function Destination({ project, pool = "", member = "" }: { project: string; poo
   const targets = useTargets();
   const [wanted, setPool] = useState(pool);
   const chosen = pools.find((one) => one.name === wanted) ?? pools[0];
+  const isShared = useDrivers()?.some((driver) => driver.name === chosen?.driver && driver.shared);
   return (
     <>
       <Select
@@ -351,7 +338,7 @@ function Destination({ project, pool = "", member = "" }: { project: string; poo
         value={chosen?.name ?? ""}
         onChange={(event) => setPool(event.target.value)}
       />
-      {targets.length > 0 && chosen?.driver !== SHARED && (
+      {targets.length > 0 && !isShared && (
         <Select
           label="Member"
           name="target"
