@@ -12,8 +12,7 @@ from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
 import trio
 
 from lxdnode.node.errors import NodeError
-from lxdnode.node.http import httpcore_adapter
-from lxdnode.node.http.connection import HttpResponse, StreamedResponse, read_response
+from lxdnode.node.http.connection import Exchange, HttpResponse, read_response
 from lxdnode.node.http.destinations import DestinationFilter
 from lxdnode.node.http.keepalive import enable_tcp_keepalive
 from lxdnode.node.http.proxies import Proxies
@@ -218,7 +217,7 @@ async def exchange(
     method: str = "GET",
     headers: Mapping[str, str] | None = None,
     body: bytes = b"",
-) -> AsyncIterator[StreamedResponse]:
+) -> AsyncIterator[Exchange]:
     """Send an HTTP(S) request, following redirects, and yield the response for streaming.
 
     The `authorization` header is dropped on a redirect to another host.
@@ -278,7 +277,7 @@ async def _exchange(
     method: str,
     headers: Mapping[str, str],
     body: bytes | AsyncIterator[bytes],
-) -> AsyncIterator[StreamedResponse]:
+) -> AsyncIterator[Exchange]:
     parts = _split(url)
     proxy = options.proxies.find(parts)
     stream = await _connect(url, parts, proxy, pin(options.certificate), options.destinations)
@@ -291,12 +290,22 @@ async def _exchange(
         if proxy and parts.scheme == "http":
             path, more = f"http://{host}{path}", _credentials(proxy)
         sent = {"host": host, "user-agent": _USER_AGENT, **headers, **more}
-        async with httpcore_adapter.send(stream, method, path, sent, body, _READ_TIMEOUT) as response:
-            yield response
+        response = Exchange(_TimedReader(stream))
+        await response.send(method, path, sent, body)
+        yield response
     except trio.BrokenResourceError as error:
         raise NodeError(f"{url}: {error}") from error
     finally:
         await trio.aclose_forcefully(stream)
+
+
+class _TimedReader(StreamWrapper):
+    """Stream that breaks if the server sends nothing for `_READ_TIMEOUT` seconds."""
+
+    async def receive_some(self, max_bytes: int | None = None) -> bytes:
+        with trio.move_on_after(_READ_TIMEOUT):
+            return bytes(await self._stream.receive_some(max_bytes))
+        raise trio.BrokenResourceError(f"no data received for {_READ_TIMEOUT:g} s")
 
 
 def _split(url: str) -> SplitResult:
@@ -376,10 +385,10 @@ async def _tunnel(proxy: str, host: str, port: int) -> trio.abc.Stream:
     try:
         target = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         headers = {"host": target, "user-agent": _USER_AGENT, **_credentials(proxy)}
-        async with httpcore_adapter.send(stream, "CONNECT", target, headers, b"", _READ_TIMEOUT) as response:
-            status = response.status
-        if status != 200:
-            raise NodeError(f"The proxy {urlsplit(proxy).hostname} refuses to connect to {target}: {status}")
+        response = Exchange(_TimedReader(stream))
+        await response.send("CONNECT", target, headers, b"")
+        if response.status != 200:
+            raise NodeError(f"The proxy {urlsplit(proxy).hostname} refuses to connect to {target}: {response.status}")
     except BaseException:
         await trio.aclose_forcefully(stream)
         raise

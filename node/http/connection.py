@@ -1,11 +1,14 @@
-"""Minimal HTTP/1.1 client that sends one request over a trio stream, used between cluster members.
+"""The daemon's HTTP/1.1 client: requests over a trio stream that the caller has connected and verified.
 
-It does not handle redirects, proxies or connection pooling. Rejected: httpx, which needed more than twice the CPU time.
+`client.py` adds TLS, proxies and redirects for servers outside the cluster.
+
+Rejected: httpx, which needed more than twice the CPU time. Rejected: httpcore, whose public interface can neither bound
+the cost of parsing a hostile response nor wait for `100 Continue`, as a forwarded request must.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 import h11
 import msgspec
@@ -54,15 +57,6 @@ class HttpResponse:
         return envelope.get("metadata")
 
 
-class StreamedResponse(Protocol):
-    """Interface of a response whose body is read in chunks. Header names are lowercase."""
-
-    status: int
-    headers: dict[str, str]
-
-    def chunks(self) -> AsyncIterator[bytes]: ...
-
-
 class ConnectionBroken(NodeError):
     """The connection was lost before the response was complete, or the response is malformed."""
 
@@ -102,18 +96,30 @@ class ClientConnection:
 
 
 class Exchange:
-    """One HTTP request on a stream, whose response body is read in chunks."""
+    """One HTTP request on a stream, whose response body is read in chunks. Header names are lowercase."""
 
     def __init__(self, stream: trio.abc.Stream) -> None:
         self._connection = ClientConnection(stream)
         self.status = 0
         self.headers: dict[str, str] = {}
 
-    async def send(self, method: str, path: str, headers: Mapping[str, str], body: bytes) -> None:
-        """Send the request, and read the response's status line and headers into `status` and `headers`."""
-        fields = {"host": "lxd-node", "content-length": str(len(body)), **headers}
+    async def send(
+        self, method: str, path: str, headers: Mapping[str, str], body: bytes | AsyncIterator[bytes]
+    ) -> None:
+        """Send the request, and read the response's status line and headers into `status` and `headers`.
+
+        For a streamed body, `headers` must include `content-length`.
+        """
+        length = {"content-length": str(len(body))} if isinstance(body, bytes) else {}
+        fields = {"host": "lxd-node", **length, **headers}
         head = h11.Request(method=method, target=path, headers=list(fields.items()))
-        await self._connection.send(head, h11.Data(data=body), h11.EndOfMessage())
+        if isinstance(body, bytes):
+            await self._connection.send(head, h11.Data(data=body), h11.EndOfMessage())
+        else:
+            await self._connection.send(head)
+            async for chunk in body:
+                await self._connection.send(h11.Data(data=chunk))
+            await self._connection.send(h11.EndOfMessage())
         event = await self._connection.response()
         self.status = event.status_code
         self.headers = {name.decode(): value.decode("latin-1") for name, value in event.headers}
@@ -160,7 +166,7 @@ async def request(
     return await read_response("the server", exchange, limit)
 
 
-async def read_response(who: str, exchange: StreamedResponse, limit: float) -> HttpResponse:
+async def read_response(who: str, exchange: Exchange, limit: float) -> HttpResponse:
     """Read the rest of a response into memory.
 
     Raises:

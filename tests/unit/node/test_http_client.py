@@ -1,14 +1,12 @@
 """The HTTP client: redirects, proxies, certificate pinning and misbehaving servers."""
 
 import gc
-import hashlib
-import inspect
 import ssl
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
 from urllib.parse import urlsplit
 
-import httpcore._async.http11
 import pytest
 import trio
 
@@ -202,6 +200,31 @@ async def test_tls_key_update_flood_does_not_block_event_loop(tmp_path: Path) ->
         nursery.cancel_scope.cancel()
 
 
+async def test_streamed_body_is_sent_in_order() -> None:
+    received = bytearray()
+
+    async def chunks() -> AsyncIterator[bytes]:
+        for chunk in (b"first ", b"", b"last"):
+            yield chunk
+
+    async def serve(stream: trio.SocketStream) -> None:
+        async for data in stream:
+            received.extend(data)
+            if received.endswith(b"last"):
+                await stream.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
+
+    async with trio.open_nursery() as nursery:
+        [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
+        nursery.start_soon(trio.serve_listeners, serve, [listener])
+        url = f"http://127.0.0.1:{listener.socket.getsockname()[1]}/"
+        options = http_client.ConnectionOptions()
+        response = await http_client.post(url, options, {"content-length": "10"}, chunks(), limit=10)
+        nursery.cancel_scope.cancel()
+    assert response.body == b"ok"
+    assert b"\r\ncontent-length: 10\r\n" in received
+    assert received.endswith(b"\r\n\r\nfirst last")
+
+
 async def test_proxy_rejection_names_proxy() -> None:
     async with answering("HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n") as proxy:
         with pytest.raises(NodeError, match="The proxy 127.0.0.1 refuses to connect to images.example:443: 403"):
@@ -216,9 +239,3 @@ async def test_body_can_be_abandoned() -> None:
             assert await anext(response.chunks()) == b"ok"
         del response
         gc.collect()  # trio warns about an async generator that was left open.
-
-
-def test_httpcore_source_is_unchanged() -> None:
-    source = Path(inspect.getfile(httpcore._async.http11)).read_bytes()
-    digest = hashlib.sha256(source).hexdigest()[:16]
-    assert digest == "faa33d6d5ecf8d24", "httpcore has changed: review node/http/httpcore_adapter.py"
