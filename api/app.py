@@ -249,11 +249,6 @@ async def _check_access(route: Route, request: ApiRequest) -> Response | None:
         return _unknown_method("HEAD")
     if not is_known and "transfer-encoding" in request.headers:
         raise Invalid("Chunked request bodies are accepted only from trusted clients: send a Content-Length header")
-    if request.method != "GET" and not route.idempotent and request.transaction:
-        raise Invalid(
-            f"Nothing was changed now: {request.description} does not support X-LXD-Node-Transaction and would "
-            "be executed again. Check whether it already took effect, and if not, retry without the header"
-        )
     return None
 
 

@@ -12,14 +12,13 @@ from lxdnode.api.route import ANY, METHODS, Route
 _VARIABLE = re.compile(r"<(?:path:|text:)?([a-z_]+)>")
 _REFERENCE = "#/components/schemas/{name}"
 _PARAMETERS = {
-    "project": ("query", "string", "The project that the request is for."),
-    "all-projects": ("query", "boolean", "Include every project that the client may view."),
-    "target": ("query", "string", "The cluster member that the request is for."),
-    "recursion": ("query", "integer", "1 returns objects instead of URLs. Instances have further details."),
-    "filter": ("query", "string", "Return only the objects that match this expression."),
-    "X-LXD-Node-Transaction": ("header", "string", "An ID from GET /internal/transaction, which makes retries safe."),
+    "project": ("string", "The project that the request is for."),
+    "all-projects": ("boolean", "Include every project that the client may view."),
+    "target": ("string", "The cluster member that the request is for."),
+    "recursion": ("integer", "1 returns objects instead of URLs. Instances have further details."),
+    "filter": ("string", "Return only the objects that match this expression."),
 }
-"""The place, type and description of each parameter that many routes share."""
+"""The type and description of each query parameter that many routes share."""
 
 
 def describe(routes: Sequence[Route], version: str) -> dict[str, Any]:
@@ -43,8 +42,8 @@ def describe(routes: Sequence[Route], version: str) -> dict[str, Any]:
         "components": {
             "schemas": components,
             "parameters": {
-                name: {"name": name, "in": place, "description": text, "schema": {"type": kind}}
-                for name, (place, kind, text) in _PARAMETERS.items()
+                name: {"name": name, "in": "query", "description": text, "schema": {"type": kind}}
+                for name, (kind, text) in _PARAMETERS.items()
             },
             "securitySchemes": {"certificate": {"type": "mutualTLS"}},
         },
@@ -65,7 +64,6 @@ def _operation(route: Route, body: Any, response: Any, *, is_collection: bool) -
         "all-projects": route.permission is not None and route.permission.value.has_all_projects,
         "target": route.target,
         "recursion": is_collection and route.method == "GET" and get_origin(route.response) is list,
-        "X-LXD-Node-Transaction": route.idempotent,
     }
     shared = [name for name in _PARAMETERS if inferred.get(name) or name in route.query]
     if inferred["recursion"]:

@@ -155,7 +155,7 @@ def _collection(url: str) -> str:
 
 async def _call(request: ApiRequest, method: str, url: str, body: object = None) -> Any:
     """Make a request, wait for its operation, and return its metadata, or None if the object no longer exists."""
-    response = await dispatch(request, method, url, body, {"x-lxd-node-transaction": ""})
+    response = await dispatch(request, method, url, body)
     if response.status_code == 404:  # An ephemeral instance is deleted when it stops.
         return None
     result = msgspec.json.decode(await response.get_data(as_text=False))

@@ -5,7 +5,6 @@ JSON `null` is treated as Go's zero value, as in LXD.
 
 import re
 import urllib.parse
-import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import cache, cached_property, partial
@@ -371,21 +370,6 @@ class ApiRequest:
         id = self.headers.get(REVERT_HEADER, "")
         return id if id and self.caller.is_admin and ENTRY_ID.fullmatch(id) else ""
 
-    @property
-    def transaction(self) -> str | None:
-        """The idempotency ID from the X-LXD-Node-Transaction header, or None.
-
-        Raises:
-            Invalid: The header is not a UUID.
-        """
-        id = self.headers.get("x-lxd-node-transaction")
-        if not id:
-            return None
-        try:
-            return str(uuid.UUID(id))
-        except ValueError:
-            raise Invalid(f"X-LXD-Node-Transaction: '{id}' is not a valid UUID") from None
-
     @asynccontextmanager
     async def concurrency_slot(self) -> AsyncIterator[None]:
         """Hold one of the caller's concurrency slots during the block, except while waiting for the body.
@@ -610,14 +594,6 @@ class ApiRequest:
         if given and given != etag:
             raise PreconditionFailed(f"ETag doesn't match: {etag} vs {given}")
 
-    def check_etag_early(self, etag: str) -> None:
-        """Check the ETag before a transaction that will check it again.
-
-        Skipped if the client sent a transaction ID, because an earlier attempt may itself have changed the ETag.
-        """
-        if self.transaction is None:
-            self.check_etag(etag)
-
     async def transact(self, func: Callable[[Tx], T], *, waits: bool = False, pure: bool = False) -> T:
         """Commit a transaction on behalf of the caller, checking within it that the caller is still trusted."""
 
@@ -627,12 +603,7 @@ class ApiRequest:
             return func(tx)
 
         return await self.node.store.transact(
-            checked,
-            requestor=self.caller.author,
-            request=self.description,
-            transaction=self.transaction,
-            waits=waits,
-            pure=pure,
+            checked, requestor=self.caller.author, request=self.description, waits=waits, pure=pure
         )
 
     async def view(self) -> View:

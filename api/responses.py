@@ -275,8 +275,6 @@ def mark_stale(response: Response, index: int) -> Response:
 def failure(exception: Exception, request: str) -> Response:
     """Convert a handler's exception to a response. Internal errors are also logged with their traceback."""
     cause = errors.first_exception(exception)
-    if isinstance(cause, errors.AlreadyDone):
-        return empty()
     if errors.is_internal_error(cause):
         logger.error("request failed", request=request, exc_info=exception)
     return error(code_of(cause), errors.error_message(cause))

@@ -41,7 +41,6 @@ class Route:
         target: Supports `?target=MEMBER`.
         query: The common query parameters that it supports beyond those that `api/openapi.py` can infer.
         needs_project: The project in `?project` must exist. Clients send it with every request.
-        idempotent: Supports the X-LXD-Node-Transaction header, which makes retries idempotent.
         extension: The LXD API extension that introduced it.
         body: Type of the JSON request body, for the OpenAPI description.
         response: Type of the response's `metadata`, for the OpenAPI description.
@@ -59,7 +58,6 @@ class Route:
     target: bool = False
     query: tuple[str, ...] = ()
     needs_project: bool = True
-    idempotent: bool = False
     extension: str | None = None
     body: type | None = None
     response: Any = None
@@ -77,7 +75,6 @@ class Options(TypedDict, total=False):
     target: bool
     query: tuple[str, ...]
     needs_project: bool
-    idempotent: bool
     extension: str
     body: type
     response: Any

@@ -88,10 +88,6 @@ class Superseded(NodeError):
     """The object has changed while the work waited, so that it no longer applies here. It may have moved away."""
 
 
-class AlreadyDone(NodeError):
-    """The client's transaction ID was already committed, so the repeated request counts as a success."""
-
-
 def not_found(noun: str, name: str) -> NotFound:
     """Return LXD's error for a missing object, such as a "Storage pool". Only its remedy has the name."""
     return NotFound(with_remedy(f"{noun} not found", f'Check the name "{name}"'))

@@ -53,7 +53,6 @@ class OutcomeUnknown(RaftError):
     """The transaction was proposed, but its outcome did not arrive in time. Retrying with the same ID is safe."""
 
     def __init__(self, transaction: str) -> None:
-        self.transaction = transaction
         super().__init__(f"outcome unknown, transaction {transaction}")
 
 

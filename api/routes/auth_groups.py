@@ -23,8 +23,7 @@ from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 
 blueprint = ApiBlueprint("auth_groups", __name__, needs_project=False)
 
-_read = partial(blueprint.api_route, extension="access_management")
-_write = partial(_read, idempotent=True)
+_route = partial(blueprint.api_route, extension="access_management")
 _GROUPS = "/1.0/auth/groups"
 _GROUP = f"{_GROUPS}/<name>"
 _MAPPINGS = "/1.0/auth/identity-provider-groups"
@@ -33,7 +32,7 @@ _group_url = partial(url, "auth", "groups")
 _mapping_url = partial(url, "auth", "identity-provider-groups")
 
 
-@_read("GET", _GROUPS, permission=Permission.VIEW_GROUPS, response=list[access.Group])
+@_route("GET", _GROUPS, permission=Permission.VIEW_GROUPS, response=list[access.Group])
 async def list_groups(request: ApiRequest) -> Response:
     """List the groups sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
@@ -43,7 +42,7 @@ async def list_groups(request: ApiRequest) -> Response:
     return sync_list(_group_url(group.name) for _id, group in records)
 
 
-@_write("POST", _GROUPS, permission=Permission.CREATE_GROUPS, body=access.GroupsPost)
+@_route("POST", _GROUPS, permission=Permission.CREATE_GROUPS, body=access.GroupsPost)
 async def create_group(request: ApiRequest) -> Response:
     """Create a group."""
     body = await request.json(access.GroupsPost)
@@ -51,7 +50,7 @@ async def create_group(request: ApiRequest) -> Response:
     return created(_group_url(body.name))
 
 
-@_read("GET", _GROUP, permission=Permission.VIEW_GROUPS, response=access.Group)
+@_route("GET", _GROUP, permission=Permission.VIEW_GROUPS, response=access.Group)
 async def show_group(request: ApiRequest) -> Response:
     """Get a group and its ETag."""
     view = await request.view()
@@ -60,8 +59,8 @@ async def show_group(request: ApiRequest) -> Response:
     return sync(rendered, etag=etag_of(group))
 
 
-@_write("PUT", _GROUP, permission=Permission.EDIT_GROUPS, body=access.GroupPut)
-@_write("PATCH", _GROUP, permission=Permission.EDIT_GROUPS, body=access.GroupPut)
+@_route("PUT", _GROUP, permission=Permission.EDIT_GROUPS, body=access.GroupPut)
+@_route("PATCH", _GROUP, permission=Permission.EDIT_GROUPS, body=access.GroupPut)
 async def change_group(request: ApiRequest) -> Response:
     """Change a group's description and permissions. PUT replaces the permissions, and PATCH adds to them."""
     body = await request.json(access.GroupPut)
@@ -76,7 +75,7 @@ async def change_group(request: ApiRequest) -> Response:
     return empty()
 
 
-@_write("POST", _GROUP, permission=Permission.EDIT_GROUPS, body=access.GroupPost)
+@_route("POST", _GROUP, permission=Permission.EDIT_GROUPS, body=access.GroupPost)
 async def rename_group(request: ApiRequest) -> Response:
     """Rename a group."""
     body = await request.json(access.GroupPost)
@@ -84,7 +83,7 @@ async def rename_group(request: ApiRequest) -> Response:
     return created(_group_url(body.name))
 
 
-@_write("DELETE", _GROUP, permission=Permission.DELETE_GROUPS)
+@_route("DELETE", _GROUP, permission=Permission.DELETE_GROUPS)
 async def delete_group(request: ApiRequest) -> Response:
     """Delete a group. Members that lose access by that are disconnected."""
     await request.transact(lambda tx: groups.delete(tx, request.arguments["name"]))
@@ -117,7 +116,7 @@ def _render_groups(view: View, grants: Grants, records: Iterable[tuple[str, Grou
     ]
 
 
-@_read("GET", _MAPPINGS, permission=Permission.VIEW_MAPPINGS, response=list[access.ProviderGroup])
+@_route("GET", _MAPPINGS, permission=Permission.VIEW_MAPPINGS, response=list[access.ProviderGroup])
 async def list_mappings(request: ApiRequest) -> Response:
     """List the identity provider's groups sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
@@ -125,7 +124,7 @@ async def list_mappings(request: ApiRequest) -> Response:
     return sync_list(_render_mapping(view, name) if request.recursion else _mapping_url(name) for name in names)
 
 
-@_write("POST", _MAPPINGS, permission=Permission.CREATE_MAPPINGS, body=access.ProviderGroup)
+@_route("POST", _MAPPINGS, permission=Permission.CREATE_MAPPINGS, body=access.ProviderGroup)
 async def create_mapping(request: ApiRequest) -> Response:
     """Map a group of the identity provider to groups."""
     body = await request.json(access.ProviderGroup)
@@ -133,15 +132,15 @@ async def create_mapping(request: ApiRequest) -> Response:
     return created(_mapping_url(body.name))
 
 
-@_read("GET", _MAPPING, permission=Permission.VIEW_MAPPINGS, response=access.ProviderGroup)
+@_route("GET", _MAPPING, permission=Permission.VIEW_MAPPINGS, response=access.ProviderGroup)
 async def show_mapping(request: ApiRequest) -> Response:
     """Get a group of the identity provider and its ETag."""
     rendered = _render_mapping(await request.view(), request.arguments["name"])
     return sync(rendered, etag=etag_of(rendered))
 
 
-@_write("PUT", _MAPPING, permission=Permission.EDIT_MAPPINGS, body=access.ProviderGroupPut)
-@_write("PATCH", _MAPPING, permission=Permission.EDIT_MAPPINGS, body=access.ProviderGroupPut)
+@_route("PUT", _MAPPING, permission=Permission.EDIT_MAPPINGS, body=access.ProviderGroupPut)
+@_route("PATCH", _MAPPING, permission=Permission.EDIT_MAPPINGS, body=access.ProviderGroupPut)
 async def change_mapping(request: ApiRequest) -> Response:
     """Change the groups that a group of the identity provider maps to. PUT replaces them, and PATCH adds to them."""
     body = await request.json(access.ProviderGroupPut)
@@ -156,7 +155,7 @@ async def change_mapping(request: ApiRequest) -> Response:
     return empty()
 
 
-@_write("POST", _MAPPING, permission=Permission.EDIT_MAPPINGS, body=access.GroupPost)
+@_route("POST", _MAPPING, permission=Permission.EDIT_MAPPINGS, body=access.GroupPost)
 async def rename_mapping(request: ApiRequest) -> Response:
     """Rename a group of the identity provider."""
     body = await request.json(access.GroupPost)
@@ -165,7 +164,7 @@ async def rename_mapping(request: ApiRequest) -> Response:
     return created(_mapping_url(body.name))
 
 
-@_write("DELETE", _MAPPING, permission=Permission.DELETE_MAPPINGS)
+@_route("DELETE", _MAPPING, permission=Permission.DELETE_MAPPINGS)
 async def delete_mapping(request: ApiRequest) -> Response:
     """Stop mapping a group of the identity provider."""
     await request.transact(lambda tx: groups.delete_mapping(tx, request.arguments["name"]))
@@ -176,7 +175,7 @@ def _render_mapping(view: View, name: str) -> access.ProviderGroup:
     return access.ProviderGroup(groups.names_of(view, groups.get_mapping(view, name).groups), name)
 
 
-@_read(
+@_route(
     "GET",
     "/1.0/auth/permissions",
     permission=Permission.VIEW_PERMISSIONS,

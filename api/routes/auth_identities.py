@@ -36,15 +36,14 @@ from lxdnode.node.tls.fingerprint import fingerprint_of
 
 blueprint = ApiBlueprint("auth_identities", __name__, needs_project=False)
 
-_read = partial(blueprint.api_route, extension="access_management")
-_write = partial(_read, idempotent=True)
+_route = partial(blueprint.api_route, extension="access_management")
 _ALL = "/1.0/auth/identities"
 _ONE = f"{_ALL}/<method>/<path:name>"
 _url = partial(url, "auth", "identities")
 
 
-@_read("GET", _ALL, permission=Permission.CLIENT, response=list[access.Identity])
-@_read("GET", f"{_ALL}/<method>", permission=Permission.CLIENT, response=list[access.Identity])
+@_route("GET", _ALL, permission=Permission.CLIENT, response=list[access.Identity])
+@_route("GET", f"{_ALL}/<method>", permission=Permission.CLIENT, response=list[access.Identity])
 async def list_identities(request: ApiRequest) -> Response:
     """List identities as URLs or, with `recursion`, as objects. Without `can_view_identities`, only the caller's."""
     if method := request.arguments.get("method", ""):
@@ -58,14 +57,14 @@ async def list_identities(request: ApiRequest) -> Response:
     return sync_list(_render(view, one) if request.recursion else _url(one.method, one.id) for one in entries)
 
 
-@_read("GET", f"{_ALL}/current", permission=Permission.CLIENT, response=access.IdentityInfo)
+@_route("GET", f"{_ALL}/current", permission=Permission.CLIENT, response=access.IdentityInfo)
 async def show_current_identity(request: ApiRequest) -> Response:
     """Get the caller's identity, with its effective groups and permissions."""
     view = await request.refresh_caller()
     return sync(await compute(_render_current, view, request.caller))
 
 
-@_write(
+@_route(
     "POST",
     f"{_ALL}/tls",
     permission=Permission.CREATE_IDENTITIES,
@@ -122,7 +121,7 @@ async def _create_pending(request: ApiRequest, body: access.IdentitiesTlsPost) -
     return sync(access.IdentityToken(token.name, token.fingerprint, token.addresses, token.secret, expires_at, kind))
 
 
-@_read("GET", _ONE, permission=Permission.VIEW_IDENTITIES, response=access.Identity)
+@_route("GET", _ONE, permission=Permission.VIEW_IDENTITIES, response=access.Identity)
 async def show_identity(request: ApiRequest) -> Response:
     """Get an identity and its ETag, by its ID or by a name or verified email address that no other has."""
     view = await request.view()
@@ -130,8 +129,8 @@ async def show_identity(request: ApiRequest) -> Response:
     return sync(rendered, etag=etag_of(rendered))
 
 
-@_write("PUT", _ONE, permission=Permission.EDIT_IDENTITIES, body=access.IdentityPut)
-@_write("PATCH", _ONE, permission=Permission.EDIT_IDENTITIES, body=access.IdentityPut)
+@_route("PUT", _ONE, permission=Permission.EDIT_IDENTITIES, body=access.IdentityPut)
+@_route("PATCH", _ONE, permission=Permission.EDIT_IDENTITIES, body=access.IdentityPut)
 async def change_identity(request: ApiRequest) -> Response:
     """Change an identity's groups or certificate, or block it. PUT replaces the groups, and PATCH adds to them."""
     body = await request.json(access.IdentityPut)
@@ -155,7 +154,7 @@ async def change_identity(request: ApiRequest) -> Response:
     return empty()
 
 
-@_write("DELETE", _ONE, permission=Permission.DELETE_IDENTITIES, extension="access_management_tls")
+@_route("DELETE", _ONE, permission=Permission.DELETE_IDENTITIES, extension="access_management_tls")
 async def delete_identity(request: ApiRequest) -> Response:
     """Delete an identity with its logins and tokens. An OIDC user can log in again, with the provider's groups."""
 

@@ -43,12 +43,7 @@ async def list_certificates(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "POST",
-    "/1.0/certificates",
-    permission=Permission.ADMIN,
-    allow_untrusted=True,
-    body=CertificatesPost,
-    idempotent=True,
+    "POST", "/1.0/certificates", permission=Permission.ADMIN, allow_untrusted=True, body=CertificatesPost
 )
 async def add_certificate(request: ApiRequest) -> Response:
     """Add the certificate in the body, or else the client's own, to the trust store.
@@ -178,7 +173,6 @@ async def show_certificate(request: ApiRequest) -> Response:
     permission=Permission.CLIENT,
     extension="certificate_update",
     body=CertificatePut,
-    idempotent=True,
 )
 async def replace_certificate(request: ApiRequest) -> Response:
     """Replace a trusted certificate's name and restriction, and with `certificate` the certificate itself.
@@ -199,7 +193,6 @@ async def replace_certificate(request: ApiRequest) -> Response:
     permission=Permission.CLIENT,
     extension="certificate_update",
     body=CertificatePut,
-    idempotent=True,
 )
 async def patch_certificate(request: ApiRequest) -> Response:
     """Update the given fields of a trusted certificate."""
@@ -252,7 +245,7 @@ def _find(request: ApiRequest, view: View) -> Certificate:
     return _render(view, *certificate_db.find(view, prefix))
 
 
-@blueprint.api_route("DELETE", "/1.0/certificates/<fingerprint>", permission=Permission.ADMIN, idempotent=True)
+@blueprint.api_route("DELETE", "/1.0/certificates/<fingerprint>", permission=Permission.ADMIN)
 async def delete_certificate(request: ApiRequest) -> Response:
     """Remove a certificate from the trust store. This closes its connections and revokes its tokens and logins."""
 

@@ -158,12 +158,7 @@ async def issue_join_token(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "PUT",
-    "/1.0/cluster/members/<name>",
-    permission=Permission.ADMIN,
-    extension="clustering_edit_roles",
-    body=MemberPut,
-    idempotent=True,
+    "PUT", "/1.0/cluster/members/<name>", permission=Permission.ADMIN, extension="clustering_edit_roles", body=MemberPut
 )
 async def replace_member(request: ApiRequest) -> Response:
     """Replace a member's description, config, groups, failure domain and roles. Omitted fields become empty."""
@@ -180,7 +175,6 @@ async def replace_member(request: ApiRequest) -> Response:
     permission=Permission.ADMIN,
     extension="clustering_edit_roles",
     body=MemberPut,
-    idempotent=True,
 )
 async def patch_member(request: ApiRequest) -> Response:
     """Update a member's settings, merging config by key. Omitted fields are unchanged."""
@@ -247,12 +241,7 @@ def _system_info() -> SystemInfo:
 
 
 @blueprint.api_route(
-    "POST",
-    "/1.0/cluster/members/<name>",
-    permission=Permission.ADMIN,
-    extension="clustering",
-    body=MemberPost,
-    idempotent=True,
+    "POST", "/1.0/cluster/members/<name>", permission=Permission.ADMIN, extension="clustering", body=MemberPost
 )
 async def rename_member(request: ApiRequest) -> Response:
     """Rename a cluster member."""

@@ -23,9 +23,7 @@ async def list_groups(request: ApiRequest) -> Response:
     return sync([_render(view, name) if request.recursion else groups.url(name) for name in groups.names(view)])
 
 
-@blueprint.api_route(
-    "POST", _GROUPS, permission=Permission.ADMIN, extension=_EXTENSION, body=ClusterGroupsPost, idempotent=True
-)
+@blueprint.api_route("POST", _GROUPS, permission=Permission.ADMIN, extension=_EXTENSION, body=ClusterGroupsPost)
 async def create_group(request: ApiRequest) -> Response:
     """Create a cluster group."""
     body = await request.json(ClusterGroupsPost)
@@ -41,26 +39,20 @@ async def show_group(request: ApiRequest) -> Response:
     return sync(rendered, etag=etag_of(rendered))
 
 
-@blueprint.api_route(
-    "PUT", _GROUP, permission=Permission.ADMIN, extension=_EXTENSION, body=ClusterGroupPut, idempotent=True
-)
+@blueprint.api_route("PUT", _GROUP, permission=Permission.ADMIN, extension=_EXTENSION, body=ClusterGroupPut)
 async def replace_group(request: ApiRequest) -> Response:
     """Replace a cluster group's description and members. Omitted fields become empty."""
     body = await request.json(ClusterGroupPut)
     return await _change(request, ClusterGroupPut(body.description or "", body.members or [], body.config))
 
 
-@blueprint.api_route(
-    "PATCH", _GROUP, permission=Permission.ADMIN, extension=_EXTENSION, body=ClusterGroupPut, idempotent=True
-)
+@blueprint.api_route("PATCH", _GROUP, permission=Permission.ADMIN, extension=_EXTENSION, body=ClusterGroupPut)
 async def patch_group(request: ApiRequest) -> Response:
     """Update a cluster group's description or members. Omitted fields are unchanged."""
     return await _change(request, await request.json(ClusterGroupPut))
 
 
-@blueprint.api_route(
-    "POST", _GROUP, permission=Permission.ADMIN, extension=_EXTENSION, body=ClusterGroupPost, idempotent=True
-)
+@blueprint.api_route("POST", _GROUP, permission=Permission.ADMIN, extension=_EXTENSION, body=ClusterGroupPost)
 async def rename_group(request: ApiRequest) -> Response:
     """Rename a cluster group."""
     body = await request.json(ClusterGroupPost)
@@ -68,7 +60,7 @@ async def rename_group(request: ApiRequest) -> Response:
     return created(groups.url(body.name))
 
 
-@blueprint.api_route("DELETE", _GROUP, permission=Permission.ADMIN, extension=_EXTENSION, idempotent=True)
+@blueprint.api_route("DELETE", _GROUP, permission=Permission.ADMIN, extension=_EXTENSION)
 async def delete_group(request: ApiRequest) -> Response:
     """Delete an empty cluster group."""
     await request.transact(lambda tx: groups.delete(tx, request.arguments["name"]))

@@ -122,9 +122,7 @@ async def open_diverged(request: ApiRequest) -> Response:
     return start_operation(request, "Opening diverged data", name, lambda _op: open_data())
 
 
-@blueprint.api_route(
-    "DELETE", f"{_DIVERGED}/<name>", permission=Permission.DELETE_ALL, extension="cluster_healing", idempotent=True
-)
+@blueprint.api_route("DELETE", f"{_DIVERGED}/<name>", permission=Permission.DELETE_ALL, extension="cluster_healing")
 async def discard_diverged(request: ApiRequest) -> Response:
     """Delete diverged data permanently. Its member frees the space in the background, or when it returns."""
 

@@ -28,9 +28,7 @@ async def list_aliases(request: ApiRequest) -> Response:
     return sync_list(_render(view, record) if request.recursion else _url(request, record.name) for record in aliases)
 
 
-@blueprint.api_route(
-    "POST", "/1.0/images/aliases", permission=Permission.CREATE_ALIASES, body=AliasesPost, idempotent=True
-)
+@blueprint.api_route("POST", "/1.0/images/aliases", permission=Permission.CREATE_ALIASES, body=AliasesPost)
 async def create_alias(request: ApiRequest) -> Response:
     """Create an image alias. The target may be a fingerprint prefix."""
     body = await request.json(AliasesPost)
@@ -52,30 +50,21 @@ async def show_alias(request: ApiRequest) -> Response:
     return sync(_render(view, record), etag=etag_of(_render(view, record)))
 
 
-@blueprint.api_route(
-    "PUT", "/1.0/images/aliases/<path:name>", permission=Permission.EDIT_ALIASES, body=AliasPut, idempotent=True
-)
+@blueprint.api_route("PUT", "/1.0/images/aliases/<path:name>", permission=Permission.EDIT_ALIASES, body=AliasPut)
 async def replace_alias(request: ApiRequest) -> Response:
     """Replace an image alias's target and description."""
     return await _change(request, merges=False)
 
 
 @blueprint.api_route(
-    "PATCH",
-    "/1.0/images/aliases/<path:name>",
-    permission=Permission.EDIT_ALIASES,
-    extension="patch",
-    body=AliasPut,
-    idempotent=True,
+    "PATCH", "/1.0/images/aliases/<path:name>", permission=Permission.EDIT_ALIASES, extension="patch", body=AliasPut
 )
 async def patch_alias(request: ApiRequest) -> Response:
     """Update the given fields of an image alias."""
     return await _change(request, merges=True)
 
 
-@blueprint.api_route(
-    "POST", "/1.0/images/aliases/<path:name>", permission=Permission.EDIT_ALIASES, body=AliasPost, idempotent=True
-)
+@blueprint.api_route("POST", "/1.0/images/aliases/<path:name>", permission=Permission.EDIT_ALIASES, body=AliasPost)
 async def rename_alias(request: ApiRequest) -> Response:
     """Rename an image alias."""
     body = await request.json(AliasPost)
@@ -85,7 +74,7 @@ async def rename_alias(request: ApiRequest) -> Response:
     return created(_url(request, body.name))
 
 
-@blueprint.api_route("DELETE", "/1.0/images/aliases/<path:name>", permission=Permission.DELETE_ALIASES, idempotent=True)
+@blueprint.api_route("DELETE", "/1.0/images/aliases/<path:name>", permission=Permission.DELETE_ALIASES)
 async def delete_alias(request: ApiRequest) -> Response:
     """Delete an image alias, keeping the image."""
     await request.transact(lambda tx: image_db.remove_alias(tx, _project(request), request.arguments["name"]))
@@ -95,7 +84,7 @@ async def delete_alias(request: ApiRequest) -> Response:
 async def _change(request: ApiRequest, *, merges: bool) -> Response:
     name = request.arguments["name"]
     view = await request.view()
-    request.check_etag_early(etag_of(_render(view, image_db.find_alias(view, _project(request), name)[1])))
+    request.check_etag(etag_of(_render(view, image_db.find_alias(view, _project(request), name)[1])))
     body = await request.json(AliasPut)
 
     def rule(tx: Tx) -> None:

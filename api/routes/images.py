@@ -371,9 +371,7 @@ async def show_image(request: ApiRequest) -> Response:
     return sync(_render(view, _project(request), request.project, fingerprint, record), etag=_etag(record))
 
 
-@blueprint.api_route(
-    "PUT", "/1.0/images/<fingerprint>", permission=Permission.EDIT_IMAGES, body=ImagePut, idempotent=True
-)
+@blueprint.api_route("PUT", "/1.0/images/<fingerprint>", permission=Permission.EDIT_IMAGES, body=ImagePut)
 async def replace_image(request: ApiRequest) -> Response:
     """Replace an image's `auto_update`, `public`, `properties`, `profiles` and `expires_at`.
 
@@ -384,12 +382,7 @@ async def replace_image(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "PATCH",
-    "/1.0/images/<fingerprint>",
-    permission=Permission.EDIT_IMAGES,
-    extension="patch",
-    body=ImagePut,
-    idempotent=True,
+    "PATCH", "/1.0/images/<fingerprint>", permission=Permission.EDIT_IMAGES, extension="patch", body=ImagePut
 )
 async def patch_image(request: ApiRequest) -> Response:
     """Update an image, merging properties by key. Omitted fields are unchanged."""
@@ -531,7 +524,7 @@ async def send_part(request: ApiRequest) -> Response:
 async def _change(request: ApiRequest, *, merges: bool) -> Response:
     view = await request.view()
     fingerprint, record = image_db.find(view, _project(request), request.arguments["fingerprint"])
-    request.check_etag_early(_etag(record))
+    request.check_etag(_etag(record))
     body = await request.json(ImagePut)
 
     def rule(tx: Tx) -> None:

@@ -58,12 +58,6 @@ async def show_ready(request: ApiRequest) -> Response:
     return empty()
 
 
-@blueprint.api_route("GET", "/internal/transaction", permission=Permission.CLIENT)
-async def new_transaction_id(request: ApiRequest) -> Response:
-    """Get a transaction ID for the X-LXD-Node-Transaction header, which makes a write request safe to retry."""
-    return sync(request.node.store.new_id())
-
-
 @blueprint.api_route("GET", "/internal/kept", permission=Permission.ADMIN)
 async def wait_until_persisted(request: ApiRequest) -> Response:
     """Wait until this member has persisted all committed changes, so that it would apply them after a crash."""

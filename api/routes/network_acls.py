@@ -41,9 +41,7 @@ async def list_acls(request: ApiRequest) -> Response:
     return sync(listed)
 
 
-@blueprint.api_route(
-    "POST", _ALL, body=NetworkAclsPost, idempotent=True, permission=Permission.CREATE_ACLS, extension=_EXTENSION
-)
+@blueprint.api_route("POST", _ALL, body=NetworkAclsPost, permission=Permission.CREATE_ACLS, extension=_EXTENSION)
 async def create_acl(request: ApiRequest) -> Response:
     """Create a network ACL."""
     body = await request.json(NetworkAclsPost)
@@ -78,9 +76,7 @@ async def change_acl(request: ApiRequest) -> Response:
     return empty()
 
 
-@blueprint.api_route(
-    "POST", _ONE, body=NetworkPost, idempotent=True, permission=Permission.EDIT_ACLS, extension=_EXTENSION
-)
+@blueprint.api_route("POST", _ONE, body=NetworkPost, permission=Permission.EDIT_ACLS, extension=_EXTENSION)
 async def rename_acl(request: ApiRequest) -> Response:
     """Rename a network ACL that no network or NIC uses."""
     body = await request.json(NetworkPost)
@@ -89,7 +85,7 @@ async def rename_acl(request: ApiRequest) -> Response:
     return created(_url(body.name))
 
 
-@blueprint.api_route("DELETE", _ONE, idempotent=True, permission=Permission.DELETE_ACLS, extension=_EXTENSION)
+@blueprint.api_route("DELETE", _ONE, permission=Permission.DELETE_ACLS, extension=_EXTENSION)
 async def delete_acl(request: ApiRequest) -> Response:
     """Delete a network ACL that no network or NIC uses."""
     owner = networks_owner(request)

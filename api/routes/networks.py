@@ -86,13 +86,7 @@ async def _list_of(request: ApiRequest, view: View, owner: str, users: list[str]
 
 
 @blueprint.api_route(
-    "POST",
-    "/1.0/networks",
-    permission=Permission.CREATE_NETWORKS,
-    extension="network",
-    target=True,
-    body=NetworksPost,
-    idempotent=True,
+    "POST", "/1.0/networks", permission=Permission.CREATE_NETWORKS, extension="network", target=True, body=NetworksPost
 )
 async def create_network(request: ApiRequest) -> Response:
     """Create a network on all members, or with `target`, define it as pending on one member."""
@@ -112,9 +106,8 @@ async def create_network(request: ApiRequest) -> Response:
         await request.services.networks.check_name_available(body.name)
     config = await request.services.networks.fill_defaults(body.config, is_new=kind in ("bridge", OVERLAY))
     record = msgspec.structs.replace(record, config=config)
-    async with request.services.networks.idempotent(body.name, project=owner):
-        id = await request.transact(lambda tx: network_db.begin(tx, record, node.member), pure=True)
-        await request.services.networks.await_created(id)
+    id = await request.transact(lambda tx: network_db.begin(tx, record, node.member), pure=True)
+    await request.services.networks.await_created(id)
     return created(_url(body.name))
 
 
@@ -145,7 +138,6 @@ async def show_network(request: ApiRequest) -> Response:
     extension="network",
     target=True,
     body=NetworkPut,
-    idempotent=True,
 )
 async def replace_network(request: ApiRequest) -> Response:
     """Replace a network's description and config. Omitted fields become empty."""
@@ -159,7 +151,6 @@ async def replace_network(request: ApiRequest) -> Response:
     extension="network",
     target=True,
     body=NetworkPut,
-    idempotent=True,
 )
 async def patch_network(request: ApiRequest) -> Response:
     """Update a network, merging config by key. Omitted fields are unchanged."""
@@ -185,9 +176,7 @@ async def rename_network(request: ApiRequest) -> Response:
     return created(_url(body.name))
 
 
-@blueprint.api_route(
-    "DELETE", "/1.0/networks/<name>", permission=Permission.DELETE_NETWORKS, extension="network", idempotent=True
-)
+@blueprint.api_route("DELETE", "/1.0/networks/<name>", permission=Permission.DELETE_NETWORKS, extension="network")
 async def delete_network(request: ApiRequest) -> Response:
     """Delete an unused network from all members."""
     owner = networks_owner(request)
@@ -292,7 +281,7 @@ async def _change(request: ApiRequest, *, merges: bool) -> Response:
     view = await request.view()
     id, record = view.get_by_name(NETWORKS, _name(request), networks_owner(request))
     target = request.target(view)
-    request.check_etag_early(_etag(request, view, record, target))
+    request.check_etag(_etag(request, view, record, target))
     body = await request.json(NetworkPut)
     member = target or request.node.member
 
@@ -304,18 +293,14 @@ async def _change(request: ApiRequest, *, merges: bool) -> Response:
     requested = wanted(view, record)
     chosen = dict((await request.services.networks.fill_defaults(requested, is_new=False)).items() - requested.items())
 
-    def change(tx: Tx) -> bool:
+    def rule(tx: Tx) -> bool:
         old = tx.get(NETWORKS, id) or record
+        request.check_etag(_etag(request, tx, old, target))
         description = old.description if merges and body.description is None else body.description or ""
         return network_db.replace(tx, id, description, wanted(tx, old) | chosen, member, is_target=target is not None)
 
-    def rule(tx: Tx) -> bool:
-        request.check_etag(_etag(request, tx, tx.get(NETWORKS, id) or record, target))
-        return change(tx)
-
-    async with request.services.networks.idempotent(record.name, change, record.project):
-        if await request.transact(rule, pure=True):
-            await request.services.networks.await_applied(id)
+    if await request.transact(rule, pure=True):
+        await request.services.networks.await_applied(id)
     return empty()
 
 

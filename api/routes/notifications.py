@@ -37,7 +37,7 @@ async def list_notification_channels(request: ApiRequest) -> Response:
     return sync([_render(request, id, one) if request.recursion else channels.url(one.name) for id, one in found])
 
 
-@_route("POST", _ALL, body=NotificationChannelsPost, idempotent=True)
+@_route("POST", _ALL, body=NotificationChannelsPost)
 async def create_notification_channel(request: ApiRequest) -> Response:
     """Create a notification channel. The current warnings are sent to it."""
     body = await request.json(NotificationChannelsPost)
@@ -71,7 +71,7 @@ async def change_notification_channel(request: ApiRequest) -> Response:
     return empty()
 
 
-@_route("DELETE", _ONE, idempotent=True)
+@_route("DELETE", _ONE)
 async def delete_notification_channel(request: ApiRequest) -> Response:
     """Delete a notification channel."""
     await request.transact(lambda tx: channels.delete(tx, request.arguments["name"]))

@@ -83,7 +83,7 @@ async def maintain_target(request: ApiRequest) -> Response:
     return _start(request, "Pruning backup target", target, partial(maintenance.prune, id))
 
 
-@blueprint.api_route("DELETE", _ONE, permission=_ADMIN, idempotent=True)
+@blueprint.api_route("DELETE", _ONE, permission=_ADMIN)
 async def remove_target(request: ApiRequest) -> Response:
     """Remove a backup target and forget its key. The backups stay in the repository."""
     await request.transact(lambda tx: targets.remove(tx, request.arguments["name"]))

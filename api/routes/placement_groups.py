@@ -40,7 +40,7 @@ async def list_placement_groups(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "POST", _ALL, body=PlacementGroupsPost, idempotent=True, permission=Permission.CREATE_PLACEMENT, extension=EXTENSION
+    "POST", _ALL, body=PlacementGroupsPost, permission=Permission.CREATE_PLACEMENT, extension=EXTENSION
 )
 async def create_placement_group(request: ApiRequest) -> Response:
     """Create a placement group."""
@@ -78,9 +78,7 @@ async def change_placement_group(request: ApiRequest) -> Response:
     return empty()
 
 
-@blueprint.api_route(
-    "POST", _ONE, body=PlacementGroupPost, idempotent=True, permission=Permission.EDIT_PLACEMENT, extension=EXTENSION
-)
+@blueprint.api_route("POST", _ONE, body=PlacementGroupPost, permission=Permission.EDIT_PLACEMENT, extension=EXTENSION)
 async def rename_placement_group(request: ApiRequest) -> Response:
     """Rename a placement group that is not in use."""
     body = await request.json(PlacementGroupPost)
@@ -90,7 +88,7 @@ async def rename_placement_group(request: ApiRequest) -> Response:
     return created(_url(request, body.name))
 
 
-@blueprint.api_route("DELETE", _ONE, idempotent=True, permission=Permission.DELETE_PLACEMENT, extension=EXTENSION)
+@blueprint.api_route("DELETE", _ONE, permission=Permission.DELETE_PLACEMENT, extension=EXTENSION)
 async def delete_placement_group(request: ApiRequest) -> Response:
     """Delete a placement group that is not in use."""
     await request.transact(lambda tx: placement_groups.delete(tx, request.project, request.arguments["name"]))

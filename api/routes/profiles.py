@@ -41,7 +41,7 @@ async def list_profiles(request: ApiRequest) -> Response:
     return sync_list(profile_url(record.project, record.name) for _id, record in records)
 
 
-@blueprint.api_route("POST", "/1.0/profiles", permission=Permission.CREATE_PROFILES, body=ProfilesPost, idempotent=True)
+@blueprint.api_route("POST", "/1.0/profiles", permission=Permission.CREATE_PROFILES, body=ProfilesPost)
 async def create_profile(request: ApiRequest) -> Response:
     """Create a profile."""
     body = await request.json(ProfilesPost)
@@ -66,30 +66,21 @@ async def show_profile(request: ApiRequest) -> Response:
     return sync(rendered, etag=_etag(rendered))
 
 
-@blueprint.api_route(
-    "PUT", "/1.0/profiles/<name>", permission=Permission.EDIT_PROFILES, body=ProfilePut, idempotent=True
-)
+@blueprint.api_route("PUT", "/1.0/profiles/<name>", permission=Permission.EDIT_PROFILES, body=ProfilePut)
 async def replace_profile(request: ApiRequest) -> Response:
     """Replace a profile's description, config and devices. Omitted fields become empty."""
     return await _change(request, lambda record, body: (body.description or "", body.config or {}, body.devices or {}))
 
 
 @blueprint.api_route(
-    "PATCH",
-    "/1.0/profiles/<name>",
-    permission=Permission.EDIT_PROFILES,
-    extension="patch",
-    body=ProfilePut,
-    idempotent=True,
+    "PATCH", "/1.0/profiles/<name>", permission=Permission.EDIT_PROFILES, extension="patch", body=ProfilePut
 )
 async def patch_profile(request: ApiRequest) -> Response:
     """Update a profile, merging config by key and devices by name. Omitted fields are unchanged."""
     return await _change(request, _merged)
 
 
-@blueprint.api_route(
-    "POST", "/1.0/profiles/<name>", permission=Permission.EDIT_PROFILES, body=ProfilePost, idempotent=True
-)
+@blueprint.api_route("POST", "/1.0/profiles/<name>", permission=Permission.EDIT_PROFILES, body=ProfilePost)
 async def rename_profile(request: ApiRequest) -> Response:
     """Rename a profile."""
     body = await request.json(ProfilePost)
@@ -97,7 +88,7 @@ async def rename_profile(request: ApiRequest) -> Response:
     return created(profile_url(_project(request), body.name))
 
 
-@blueprint.api_route("DELETE", "/1.0/profiles/<name>", permission=Permission.DELETE_PROFILES, idempotent=True)
+@blueprint.api_route("DELETE", "/1.0/profiles/<name>", permission=Permission.DELETE_PROFILES)
 async def delete_profile(request: ApiRequest) -> Response:
     """Delete a profile that no instance uses."""
     await request.transact(lambda tx: profile_db.remove(tx, _project(request), request.arguments["name"]))
@@ -112,7 +103,7 @@ def _merged(record: Record, body: ProfilePut) -> Fields:
 async def _change(request: ApiRequest, content: Content) -> Response:
     """Update a profile with the fields computed by `content`, and apply it to the instances that use it."""
     project, name = _project(request), request.arguments["name"]
-    request.check_etag_early(_etag(_find(await request.view(), project, name)))
+    request.check_etag(_etag(_find(await request.view(), project, name)))
     body = await request.json(ProfilePut)
 
     def change(tx: Tx) -> tuple[str, list[str]]:

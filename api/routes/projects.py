@@ -48,12 +48,7 @@ async def list_projects(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "POST",
-    "/1.0/projects",
-    permission=Permission.CREATE_PROJECTS,
-    body=ProjectsPost,
-    idempotent=True,
-    extension="projects",
+    "POST", "/1.0/projects", permission=Permission.CREATE_PROJECTS, body=ProjectsPost, extension="projects"
 )
 async def create_project(request: ApiRequest) -> Response:
     """Create a project. It gets its own images, profiles and volumes unless `features.*` says otherwise."""
@@ -82,12 +77,7 @@ async def show_project(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "PUT",
-    "/1.0/projects/<name>",
-    permission=Permission.EDIT_PROJECT,
-    body=ProjectPut,
-    idempotent=True,
-    extension="projects",
+    "PUT", "/1.0/projects/<name>", permission=Permission.EDIT_PROJECT, body=ProjectPut, extension="projects"
 )
 async def replace_project(request: ApiRequest) -> Response:
     """Replace a project's description and config. Omitted fields become empty."""
@@ -95,12 +85,7 @@ async def replace_project(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "PATCH",
-    "/1.0/projects/<name>",
-    permission=Permission.EDIT_PROJECT,
-    body=ProjectPut,
-    idempotent=True,
-    extension="projects",
+    "PATCH", "/1.0/projects/<name>", permission=Permission.EDIT_PROJECT, body=ProjectPut, extension="projects"
 )
 async def patch_project(request: ApiRequest) -> Response:
     """Update a project, merging config by key. Omitted fields are unchanged."""
@@ -134,12 +119,7 @@ async def rename_project(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "DELETE",
-    "/1.0/projects/<name>",
-    permission=Permission.DELETE_PROJECT,
-    needs_slot=False,
-    idempotent=True,
-    extension="projects",
+    "DELETE", "/1.0/projects/<name>", permission=Permission.DELETE_PROJECT, needs_slot=False, extension="projects"
 )
 async def delete_project(request: ApiRequest) -> Response:
     """Delete an empty project or, with `force`, a project and all its objects."""

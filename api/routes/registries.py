@@ -33,7 +33,7 @@ async def show_registry(request: ApiRequest) -> Response:
     return sync(_render(registries.find(await request.view(), request.project, request.arguments["name"])[1]))
 
 
-@blueprint.api_route("PUT", _ONE, body=RegistryPut, idempotent=True, permission=Permission.TRANSFER_IMAGES)
+@blueprint.api_route("PUT", _ONE, body=RegistryPut, permission=Permission.TRANSFER_IMAGES)
 async def replace_registry(request: ApiRequest) -> Response:
     """Create or replace a project's login to an OCI registry. The registry is not contacted."""
     body = await request.json(RegistryPut)
@@ -48,7 +48,7 @@ async def replace_registry(request: ApiRequest) -> Response:
     return empty()
 
 
-@blueprint.api_route("DELETE", _ONE, idempotent=True, permission=Permission.TRANSFER_IMAGES)
+@blueprint.api_route("DELETE", _ONE, permission=Permission.TRANSFER_IMAGES)
 async def delete_registry(request: ApiRequest) -> Response:
     """Delete a project's login to an OCI registry. Its images stay."""
     await request.transact(lambda tx: registries.delete(tx, request.project, request.arguments["name"]))

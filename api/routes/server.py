@@ -139,15 +139,13 @@ async def list_storage_drivers(request: ApiRequest) -> Response:
     return sync(registry.describe_all())
 
 
-@blueprint.api_route("PUT", "/1.0", permission=Permission.ADMIN, target=True, body=ServerPut, idempotent=True)
+@blueprint.api_route("PUT", "/1.0", permission=Permission.ADMIN, target=True, body=ServerPut)
 async def replace_configuration(request: ApiRequest) -> Response:
     """Replace the server configuration. Omitted keys are reset to their defaults."""
     return await _change(request, replace=True)
 
 
-@blueprint.api_route(
-    "PATCH", "/1.0", permission=Permission.ADMIN, extension="patch", target=True, body=ServerPut, idempotent=True
-)
+@blueprint.api_route("PATCH", "/1.0", permission=Permission.ADMIN, extension="patch", target=True, body=ServerPut)
 async def patch_configuration(request: ApiRequest) -> Response:
     """Update the given keys of the server configuration."""
     return await _change(request, replace=False)
@@ -194,8 +192,6 @@ async def _change(request: ApiRequest, replace: bool) -> Response:
         check_still_trusted(request.caller, view)
         request.check_etag(etag_of(render(effective(view, request.node.member))))
 
-    request.check_etag_early(etag_of(render(request.node.settings.all())))
-    await request.services.configuration.change(
-        values, replace, request.caller.author, request.description, request.transaction, check
-    )
+    request.check_etag(etag_of(render(request.node.settings.all())))
+    await request.services.configuration.change(values, replace, request.caller.author, request.description, check)
     return empty()

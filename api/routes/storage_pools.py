@@ -46,13 +46,7 @@ async def list_pools(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "POST",
-    "/1.0/storage-pools",
-    permission=Permission.ADMIN,
-    extension="storage",
-    target=True,
-    body=PoolsPost,
-    idempotent=True,
+    "POST", "/1.0/storage-pools", permission=Permission.ADMIN, extension="storage", target=True, body=PoolsPost
 )
 async def create_pool(request: ApiRequest) -> Response:
     """Create a storage pool on all members, or with `target`, define it as pending on one member."""
@@ -65,7 +59,7 @@ async def create_pool(request: ApiRequest) -> Response:
         await request.transact(lambda tx: pools_db.define(tx, record, member))
         return created(_url(body.name))
     leave_witness(request)
-    async with request.services.storage.idempotent(body.name), request.services.storage.shared.creating(record) as made:
+    async with request.services.storage.shared.creating(record) as made:
         id = await request.transact(lambda tx: pools_db.begin(tx, made, node.member))
         await request.services.storage.await_created(id)
     return created(_url(body.name))
@@ -93,13 +87,7 @@ async def show_pool(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "PUT",
-    "/1.0/storage-pools/<name>",
-    permission=Permission.ADMIN,
-    extension="storage",
-    target=True,
-    body=PoolPut,
-    idempotent=True,
+    "PUT", "/1.0/storage-pools/<name>", permission=Permission.ADMIN, extension="storage", target=True, body=PoolPut
 )
 async def replace_pool(request: ApiRequest) -> Response:
     """Replace a storage pool's description and config, or with `target`, that member's keys.
@@ -110,22 +98,14 @@ async def replace_pool(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "PATCH",
-    "/1.0/storage-pools/<name>",
-    permission=Permission.ADMIN,
-    extension="storage",
-    target=True,
-    body=PoolPut,
-    idempotent=True,
+    "PATCH", "/1.0/storage-pools/<name>", permission=Permission.ADMIN, extension="storage", target=True, body=PoolPut
 )
 async def patch_pool(request: ApiRequest) -> Response:
     """Update a storage pool, merging config by key. Omitted fields are unchanged."""
     return await _change(request, merges=True)
 
 
-@blueprint.api_route(
-    "DELETE", "/1.0/storage-pools/<name>", permission=Permission.ADMIN, extension="storage", idempotent=True
-)
+@blueprint.api_route("DELETE", "/1.0/storage-pools/<name>", permission=Permission.ADMIN, extension="storage")
 async def delete_pool(request: ApiRequest) -> Response:
     """Delete an unused storage pool from all members."""
     name = request.arguments["name"]
@@ -187,20 +167,16 @@ async def _change(request: ApiRequest, *, merges: bool) -> Response:
         return forward(request, other)  # Only the handling member is awaited without a timeout.
     target = request.target(view)
 
-    def change(tx: Tx) -> bool:
+    def rule(tx: Tx) -> bool:
         old, description, config = tx.get(POOLS, id) or record, body.description, body.config or {}
+        request.check_etag(_etag(request, tx, old, target))
         if merges:
             description = old.description if description is None else description
             config = pools_db.visible_config(tx, old, request.node.member, target) | config
         return pools_db.replace(tx, id, description or "", config, request.node.member, target)
 
-    def rule(tx: Tx) -> bool:
-        request.check_etag(_etag(request, tx, tx.get(POOLS, id) or record, target))
-        return change(tx)
-
-    async with request.services.storage.idempotent(record.name, change):
-        if await request.transact(rule):
-            await request.services.storage.await_applied(id)
+    if await request.transact(rule):
+        await request.services.storage.await_applied(id)
     return empty()
 
 

@@ -75,13 +75,7 @@ async def show_volume_snapshot(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "PUT",
-    _ONE,
-    permission=Permission.EDIT_VOLUMES,
-    extension=_EXTENSION,
-    target=True,
-    body=VolumeSnapshotPut,
-    idempotent=True,
+    "PUT", _ONE, permission=Permission.EDIT_VOLUMES, extension=_EXTENSION, target=True, body=VolumeSnapshotPut
 )
 async def replace_volume_snapshot(request: ApiRequest) -> Response:
     """Replace a volume snapshot's description and expiry date. Omitted fields are cleared."""
@@ -90,13 +84,7 @@ async def replace_volume_snapshot(request: ApiRequest) -> Response:
 
 
 @blueprint.api_route(
-    "PATCH",
-    _ONE,
-    permission=Permission.EDIT_VOLUMES,
-    extension=_EXTENSION,
-    target=True,
-    body=VolumeSnapshotPut,
-    idempotent=True,
+    "PATCH", _ONE, permission=Permission.EDIT_VOLUMES, extension=_EXTENSION, target=True, body=VolumeSnapshotPut
 )
 async def patch_volume_snapshot(request: ApiRequest) -> Response:
     """Update a volume snapshot's description or expiry date. Omitted fields are unchanged."""

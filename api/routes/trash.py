@@ -130,7 +130,7 @@ async def restore_entry(request: ApiRequest) -> Response:
     )
 
 
-@blueprint.api_route("DELETE", _ONE, idempotent=True, permission=Permission.DELETE_TRASH)
+@blueprint.api_route("DELETE", _ONE, permission=Permission.DELETE_TRASH)
 async def delete_entry(request: ApiRequest) -> Response:
     """Delete a trash entry permanently. Its member frees the space in the background."""
     id = request.arguments["id"]

@@ -5,8 +5,8 @@ requests wait for the other members. Subclasses do the work on the host.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
 from typing import ClassVar, Generic, TypeVar
 
 import msgspec
@@ -14,14 +14,14 @@ import structlog
 import trio
 
 from lxdnode.drivers.errors import DriverError, InvalidSetting
-from lxdnode.node.errors import AlreadyDone, Invalid, NodeError, Unavailable, error_message
+from lxdnode.node.errors import Invalid, NodeError, Unavailable, error_message
 from lxdnode.node.members.db import is_clustered
 from lxdnode.node.members.join_request import JoinPayload, member_values
 from lxdnode.node.reconcile import per_member_db as db
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.records.per_member import D, MemberState, ResourceType
 from lxdnode.node.state import Node
-from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
+from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
@@ -226,41 +226,11 @@ class ResourceReconciler(ABC, Generic[D]):
         try:
             return await self._write(request, rule)
         except Unavailable as error:
-            # The original message covers only this last step: it would say that nothing changed, or offer an ID for
-            # repeating everything.
+            # The original message covers only this last step, and could say that nothing was changed.
             raise Unavailable(
                 f"{request}: the operation has started, but this member cannot finish it now. The cluster "
                 "will complete it or roll it back. Check its state before retrying"
             ) from error
-
-    @asynccontextmanager
-    async def idempotent(
-        self, name: str, change: Callable[[Tx], object] | None = None, project: str = DEFAULT_PROJECT
-    ) -> AsyncIterator[None]:
-        """Handle a client's retry of a network or pool creation or update that has the same request ID.
-
-        A committed transaction means only that the operation has started. AlreadyDone is therefore propagated only once
-        the result is applied, and becomes NodeError otherwise.
-
-        Args:
-            change: Transaction function of the update, or None for a creation.
-        """
-        try:
-            yield
-        except AlreadyDone:
-            id = self._node.store.view().find(self._resource_type.kind, name, project) or ""
-            record = self._node.store.view().get(self._resource_type.table, id)
-            if record is None or record.phase == "defined":
-                raise self._superseded_error(name) from None
-            if record.phase == "creating":
-                await self.await_created(id)
-            elif change is not None and record.replaced is not None:
-                await self.await_applied(id)
-            if change is not None:
-                change(tx := Tx(self._node.log.state))
-                if not tx.is_empty:
-                    raise self._superseded_error(name) from None
-            raise
 
     def _superseded_error(self, name: str) -> NodeError:
         return NodeError(

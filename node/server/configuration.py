@@ -57,7 +57,6 @@ class Configuration:
         replace: bool,
         requestor: str,
         request: str,
-        transaction: str | None = None,
         check: Callable[[View], None] = lambda _view: None,
     ) -> None:
         """Validate, apply and commit a server configuration change.
@@ -66,7 +65,6 @@ class Configuration:
 
         Args:
             replace: Replace the whole configuration instead of only the given keys.
-            transaction: Client-supplied transaction ID that makes the request idempotent.
             check: Called inside the transaction, and may raise to reject the change.
         """
         password = values.get(PASSWORD)
@@ -91,7 +89,7 @@ class Configuration:
         async with self._node.locks.hold_named("configuration", request):
             volumes = self._volumes()
             async with self._listening(stored, replace):
-                await self._node.store.transact(rule, requestor=requestor, request=request, transaction=transaction)
+                await self._node.store.transact(rule, requestor=requestor, request=request)
             if self._storage and self._volumes() != volumes:
                 await self._move_files(self._storage, volumes, requestor)
 

@@ -1,7 +1,7 @@
 """Run transactions against the cluster database, retry them on conflict, and map Raft failures to API errors."""
 
 import random
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
@@ -13,7 +13,7 @@ import trio
 
 from lxdnode.drivers.cpu_work import origin
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.node.errors import AlreadyDone, Invalid, NodeError, TooLarge, Unavailable
+from lxdnode.node.errors import NodeError, TooLarge, Unavailable
 from lxdnode.node.machinery import budgets
 from lxdnode.node.store import follow_ups
 from lxdnode.node.store.commit_markers import CommitMarkers, marker_index
@@ -38,15 +38,12 @@ from lxdnode.raft.fsm.transaction import (
     Expired,
     Outcome,
     Transaction,
-    creation_index,
     encode,
-    new_id,
 )
 from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
 T = TypeVar("T")
-_Commit = Callable[[Transaction], Awaitable[object]]
 _SIZE_MARGIN = 4096
 """Bytes reserved for the parts of a transaction that a dry run cannot know: requestor, description, commit marker and
 growing integers.
@@ -58,7 +55,10 @@ _RETRY_INTERVAL = 0.5
 """Seconds between retries of a transaction whose outcome is unknown. Without quorum, it fails immediately."""
 _CATCH_UP_TIMEOUT = 10.0
 _UNCONFIRMED = "Nothing was changed: this member cannot confirm with the cluster that its database is up to date"
-_IN_DOUBT = "outcome unknown: no quorum responded in time. The change may still be applied, so check before retrying"
+_IN_DOUBT = (
+    "outcome unknown: no quorum responded in time. The change may still be applied, so check the result before "
+    "repeating the request"
+)
 _CONFLICT_WHILE_IN_DOUBT = (
     "Nothing was changed: conflicting changes were made while the outcome of this request was unknown. Check the "
     "current state and retry"
@@ -160,7 +160,6 @@ class Store:
         *,
         requestor: str,
         request: str,
-        transaction: str | None = None,
         undo: Rollback | None = None,
         waits: bool = False,
         joins: bool = False,
@@ -170,7 +169,6 @@ class Store:
 
         Args:
             func: Transaction function. It runs again after a conflict, and its exceptions propagate.
-            transaction: Client-supplied ID that makes a repeated request idempotent.
             undo: Rollback for host changes that depend on this transaction. If given, an unknown outcome is awaited
                 indefinitely, and nothing is rolled back if the daemon stops first.
             waits: Await an unknown outcome even without `undo`, because follow-up work depends on it. The client is
@@ -181,21 +179,22 @@ class Store:
             pure: `func` meets the conditions of `evaluate`. Set this wherever a client can make it slow.
 
         Raises:
-            AlreadyDone: The client-supplied ID was already committed.
-            Invalid: The client-supplied ID is malformed or too old to check.
             Unavailable: There is no quorum, or the outcome is unknown.
         """
-        commit = partial(self._commit, undo=undo, waits=waits, joins=joins)
-        if transaction is None:
-            return await self._transact(func, requestor, request, None, commit, pure)
-        await self._check_new(transaction)
-        try:
-            return await self._transact(
-                partial(_run_unless_committed, transaction, func), requestor, request, transaction, commit, pure
-            )
-        except Unavailable as error:
-            # This attempt changed nothing, but an earlier one with the same ID may be in a log and commit later.
-            raise Unavailable(self._outcome_unknown_message(transaction)) from error
+        for attempt in range(_ATTEMPTS):
+            tx, result = await self._prepare(func, pure)
+            if tx.is_empty:
+                return result
+            change = self._build(tx, requestor, request)
+            outcome = await self._commit(change, undo, waits, joins)
+            if not isinstance(outcome, Conflict | Expired):
+                if account := origin.get().account:
+                    self.history_allowance.spend(account, _history_size(tx.state, change))
+                self._add_follow_ups(tx, requestor)
+                return result
+            # Nothing was written. Expired is also safe to retry: the ID was new, and this member was far behind.
+            await trio.sleep(random.uniform(0, _BACKOFF_STEP * attempt))
+        raise NodeError(f"{request}: gave up after {_ATTEMPTS} conflicts with other changes, try again")
 
     async def transact_until_committed(self, func: Callable[[Tx], T], *, requestor: str, request: str) -> T:
         """Commit a transaction, retrying until the cluster has quorum.
@@ -251,7 +250,7 @@ class Store:
         return await self.evaluate(run) if pure else run(Tx(self.log.state))
 
     def _check_size(self, tx: Tx) -> None:
-        size, most = len(encode(self._build(tx, "", "", None))), TRANSACTION_LIMIT - _SIZE_MARGIN
+        size, most = len(encode(self._build(tx, "", ""))), TRANSACTION_LIMIT - _SIZE_MARGIN
         if size > most:
             raise TooLarge(f"the change is too large: {size} bytes, but a transaction is limited to {most}")
 
@@ -260,79 +259,19 @@ class Store:
         self._admit(tx)
         return result
 
-    async def _transact(
-        self,
-        func: Callable[[Tx], T],
-        requestor: str,
-        request: str,
-        transaction: str | None,
-        commit: _Commit,
-        pure: bool,
-    ) -> T:
-        for attempt in range(_ATTEMPTS):
-            tx, result = await self._prepare(func, pure)
-            if tx.is_empty:
-                return result
-            id = transaction and _attempt_id(transaction, attempt)
-            change = self._build(tx, requestor, request, id)
-            outcome = await commit(change)
-            if transaction is not None and isinstance(outcome, Committed) and self._is_earlier_attempt(outcome, change):
-                raise _already_committed_error(transaction, outcome)
-            if isinstance(outcome, Expired) and transaction is not None:
-                raise _too_old_error(transaction)
-            if not isinstance(outcome, Conflict | Expired):
-                if account := origin.get().account:
-                    self.history_allowance.spend(account, _history_size(tx.state, change))
-                self._add_follow_ups(tx, requestor)
-                return result
-            # Nothing was written. Expired is also safe to retry: the ID was new, and this member was far behind.
-            await trio.sleep(random.uniform(0, _BACKOFF_STEP * attempt))
-        raise NodeError(f"{request}: gave up after {_ATTEMPTS} conflicts with other changes, try again")
-
     def _add_follow_ups(self, tx: Tx, requestor: str) -> None:
         if not requestor.startswith("member:"):  # Members send requests too.
             for request, func in tx.follow_ups.items():
                 follow_ups.add(request, partial(self.transact, func, requestor=requestor, request=request, pure=True))
 
-    def _build(self, tx: Tx, requestor: str, request: str, id: str | None) -> Transaction:
+    def _build(self, tx: Tx, requestor: str, request: str) -> Transaction:
         """Build the Raft transaction for `tx`, with its lifecycle events and their origin."""
         author, reverted = reverting.get()
         if reverted and author == requestor:
             request = f"{request} (revert of {reverted})"
-        change = self._schema.with_events(tx, tx.transaction(requestor, request, self.member, id))
+        change = self._schema.with_events(tx, tx.transaction(requestor, request, self.member))
         is_update = origin.get().is_update and not tx.is_mandatory
         return msgspec.structs.replace(change, is_update=is_update)
-
-    def new_id(self) -> str:
-        """Generate a transaction ID for a request that may need to be retried."""
-        return new_id(self.log.state.index)
-
-    async def _check_new(self, transaction: str) -> None:
-        """Check that a client-supplied transaction ID has not been committed yet.
-
-        Raises:
-            AlreadyDone: The transaction was already committed.
-            Invalid: The ID is malformed or too old to check.
-        """
-        try:
-            created_index = creation_index(transaction)
-        except ValueError:
-            raise Invalid(f"Invalid transaction ID {transaction}: get one from GET /internal/transaction") from None
-        await self.barrier()
-        state = self.log.state
-        if created_index + 1 < state.oldest_result_index:
-            raise _too_old_error(transaction)
-        _check_not_done(state, transaction)
-
-    def _is_earlier_attempt(self, outcome: Committed, change: Transaction) -> bool:
-        """Return whether a transaction was certainly committed by an earlier attempt that used the same ID.
-
-        That is the case if the log entry lacks a key that this attempt wrote, such as a newly generated object ID.
-        """
-        since = self.log.changes_since(outcome.index - 1)
-        return bool(
-            since and {(entry.table, entry.group, entry.name) for entry in change.writes}.difference(since[0].keys)
-        )
 
     async def _prepare(self, func: Callable[[Tx], T], pure: bool) -> tuple[Tx, T]:
         """Run a transaction function, and return the open transaction and the function's result.
@@ -362,7 +301,7 @@ class Store:
             raise Unavailable(self.exclusion_reason or _UNCONFIRMED)
         return tx, result
 
-    async def _commit(self, change: Transaction, undo: Rollback | None, waits: bool, joins: bool) -> object:
+    async def _commit(self, change: Transaction, undo: Rollback | None, waits: bool, joins: bool) -> Outcome:
         try:
             if undo is None and not waits:
                 return await self.log.commit(change)
@@ -380,7 +319,7 @@ class Store:
         except Superseded as error:
             raise Unavailable(SUPERSEDED) from error
         except OutcomeUnknown as error:
-            raise Unavailable(self._outcome_unknown_message(error.transaction)) from error
+            raise Unavailable(self._with_missing(_IN_DOUBT)) from error
         except MembershipRefused as error:
             raise NodeError(f"{change.request}: {error}; try again") from error
         except LogTooLarge as error:
@@ -451,12 +390,6 @@ class Store:
             return f"No quorum: {error}. Nothing was changed; try again in a moment"
         return f"No quorum: nothing was changed. Start the missing members or restore their network: {names}"
 
-    def _outcome_unknown_message(self, transaction: str) -> str:
-        return self._with_missing(
-            f"outcome unknown, transaction {transaction}: repeat the request with the header "
-            f"X-LXD-Node-Transaction: {transaction}"
-        )
-
     def _with_missing(self, message: str) -> str:
         names = self._names(self.log.status().missing)
         return f"{message}. First start the missing members or restore their network: {names}" if names else message
@@ -482,41 +415,3 @@ def _check_not_abandoned(outcome: Outcome, is_abandoned: bool) -> Outcome:
     if is_abandoned and isinstance(outcome, Conflict | Expired):
         raise Unavailable(_CONFLICT_WHILE_IN_DOUBT)
     return outcome
-
-
-def _attempt_id(transaction: str, attempt: int) -> str:
-    """Derive the transaction ID of one attempt from a client-supplied ID.
-
-    A conflict is recorded as an ID's final result, so each retry needs its own ID. The IDs are deterministic, so a
-    repeated request gets the same ones.
-    """
-    return transaction if attempt == 0 else new_id(creation_index(transaction), f"{transaction} {attempt}")
-
-
-def _run_unless_committed(transaction: str, func: Callable[[Tx], T], tx: Tx) -> T:
-    """Run a transaction function unless an earlier request with the same client-supplied ID has committed.
-
-    That can happen at any time, and the function would then fail on the names that it had itself taken.
-    """
-    _check_not_done(tx.state, transaction)
-    return func(tx)
-
-
-def _check_not_done(state: State, transaction: str) -> None:
-    for attempt in range(_ATTEMPTS):
-        outcome = state.outcome(_attempt_id(transaction, attempt))
-        if outcome is None:
-            return
-        if isinstance(outcome, Committed):
-            raise _already_committed_error(transaction, outcome)
-
-
-def _already_committed_error(transaction: str, outcome: Committed) -> AlreadyDone:
-    return AlreadyDone(f"transaction {transaction} was committed at index {outcome.index}")
-
-
-def _too_old_error(transaction: str) -> Invalid:
-    return Invalid(
-        f"This request changed nothing: transaction {transaction} is too old to determine whether it was "
-        "already committed. Check the current state, then retry without the transaction ID"
-    )

@@ -5,6 +5,7 @@ Also maintains the indexes of names, references and claims on unique resources (
 
 import re
 import time
+import uuid
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from functools import cache
@@ -15,7 +16,7 @@ from immutables import Map
 
 from lxdnode.node.errors import AlreadyExists, Invalid, not_found
 from lxdnode.raft.fsm.state import Key, RawRecord, State
-from lxdnode.raft.fsm.transaction import Delete, Event, Expect, ExpectGroup, Put, Transaction, creation_index, new_id
+from lxdnode.raft.fsm.transaction import Delete, Event, Expect, ExpectGroup, Put, Transaction
 
 DEFAULT_PROJECT = "default"
 """The project that always exists. The names of global objects, such as pools and members, are indexed under it too."""
@@ -428,18 +429,16 @@ class Tx(View):
             *(ExpectGroup(table, group, self.state.group_revision(table, group)) for table, group in large),
         )
 
-    def transaction(self, requestor: str, request: str, member: int, id: str | None = None) -> Transaction:
+    def transaction(self, requestor: str, request: str, member: int) -> Transaction:
         """Build the Raft transaction from the recorded reads, writes and events.
 
         Args:
             requestor: Requestor to record in the history.
             request: HTTP method and path to record in the history.
-            id: Transaction ID from an earlier `new_id` call. By default a new one is generated.
         """
-        created_index = self.state.index if id is None else creation_index(id)
         return Transaction(
-            id=id or new_id(created_index),
-            born=created_index,
+            id=str(uuid.uuid4()),
+            born=self.state.index,
             level=self.level,
             author=requestor,
             at=time.time(),

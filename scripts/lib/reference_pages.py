@@ -109,9 +109,7 @@ def rest_api() -> Iterator[str]:
         "`?recursion=1`. Every path under `/1.0/instances` is also served under `/1.0/containers` and "
         "`/1.0/virtual-machines`.\n\n"
         "```sh\nlxc query '/1.0/instances?recursion=1'\n```\n\n"
-        "A route that is *safe to retry* accepts the header `X-LXD-Node-Transaction` with an ID from "
-        "`GET /internal/transaction`, and then takes effect at most once. `scripts/lib/openapi` in the sources prints "
-        "this reference as OpenAPI."
+        "`scripts/lib/openapi` in the sources prints this reference as OpenAPI."
     )
     for blueprint in routes.BLUEPRINTS:
         if public := _public_routes(blueprint.routes.values()):
@@ -132,7 +130,6 @@ def _route(route: Route) -> Iterator[str]:
         "Accepts `?target=MEMBER`.": route.target,
         f"Permission: {route.permission and route.permission.value.text}.": route.permission,
         "Also open to untrusted clients.": route.allow_untrusted,
-        "Safe to retry.": route.idempotent,
         f"Extension: `{route.extension}`.": route.extension,
     }
     yield " ".join(text for text, applies in facts.items() if applies)

@@ -84,7 +84,7 @@ def _collection(path: str, kind: str, listing: str = "view project") -> list[tup
 
 _VOLUMES = "storage-pools/x/volumes"
 _RULES = [
-    (r"GET (/|/1.0|/healthz|/readyz|/ui.*|/.well-known/.*|/internal/transaction)|\w+ /oidc/.*", ANYONE),
+    (r"GET (/|/1.0|/healthz|/readyz|/ui.*|/.well-known/.*)|\w+ /oidc/.*", ANYONE),
     (r"\w+ /internal/(acme|(containers|volumes|images|backup-targets)/.*|.*/(problems|refetch|chunks))", MEMBER),
     (r"GET (metadata/[a-z-]+|cluster(/(members|groups)(/x)?)?|auth/(roles|identities/current))", ANYONE),
     (r"GET (certificates|logins|downloads/.*)|POST (logins|downloads)", ANYONE),

@@ -77,21 +77,3 @@ def test_concurrent_alias_patches_lose_no_update(cluster: Cluster, cluster_finge
         slow.send(body)
         assert slow.getresponse().status == 200
     assert cluster[1].get(path)["description"] == "meanwhile"
-
-
-@pytest.mark.parametrize("kind", ["network", "pool", "image", "profile", "alias", "server"])
-def test_retry_of_committed_update_does_not_fail_etag_check(
-    cluster: Cluster, paths: dict[str, str], cluster_fingerprint: str, kind: str
-) -> None:
-    """A 412 means "not applied", so the client would read again and apply the change twice."""
-    if kind == "alias":
-        cluster[1].post("/1.0/images/aliases", {"name": "again", "target": cluster_fingerprint})
-    path = (paths | {"alias": "/1.0/images/aliases/again", "server": "/1.0"})[kind]
-    body = {
-        "image": {"properties": {"count": "1"}},
-        "alias": {"description": "1"},
-        "server": {"config": {"images.auto_update_interval": "7"}},
-    }.get(kind, {"config": {"user.count": "1"}})
-    read = {"If-Match": cluster[1].request("GET", path)[1]["etag"]}
-    first, other = ({"X-LXD-Node-Transaction": cluster[1].get("/internal/transaction")} for _ in range(2))
-    assert [cluster[1].request("PATCH", path, body, read | id)[0] for id in (first, first, other)] == [200, 200, 412]

@@ -49,7 +49,7 @@ UNTRUSTED = re.compile(
 )
 WITHOUT_PROJECT = re.compile(
     r"GET /\.well-known/.*|"
-    r"GET /(1\.0|healthz|readyz|internal/transaction|1\.0/(metadata|cluster|certificates).*(?<!/state)(?<!/failover)"
+    r"GET /(1\.0|healthz|readyz|1\.0/(metadata|cluster|certificates).*(?<!/state)(?<!/failover)"
     r"(?<!/addresses)(?<!/evacuation)(?<!/usage-history)(?<!/removal))"
     r"|(PUT|PATCH) /1\.0/certificates/.*|\w+ /1\.0/(operations/|downloads).*"
     r"|GET /(ui.*|1\.0/(logins|projects))|POST /1\.0/logins(/password)?|DELETE /1\.0/logins/.*"
@@ -165,7 +165,7 @@ def test_every_route_confines_restricted_client(cluster: Cluster, tenant: Client
         missing = send(client, member, route, "missing", MARK)
         assert (
             (status, text.replace(FOREIGN, "missing")) == missing
-            or route.path in ("/internal/transaction", "/1.0/logins")
+            or route.path == "/1.0/logins"
             or route.path.startswith("/1.0/cluster")
         ), name
         assert (status != 403) == bool(WITHOUT_PROJECT.fullmatch(name)), name

@@ -62,27 +62,6 @@ def test_outdated_etag_is_rejected_on_another_member(cluster: Cluster) -> None:
     assert cluster[2].get("/1.0/profiles/raced")["config"] == {"user.by": "1"}
 
 
-def test_retry_with_same_transaction_id_is_applied_once(cluster: Cluster) -> None:
-    id = {"X-LXD-Node-Transaction": cluster[2].get("/internal/transaction")}
-    cluster[1].call("POST", "/1.0/profiles", {"name": "once"}, id)
-    cluster[2].call("POST", "/1.0/profiles", {"name": "once"}, id)
-    cluster[3].delete("/1.0/profiles/once")
-    cluster[3].call("POST", "/1.0/profiles", {"name": "once"}, id)
-    assert "once" not in profiles(cluster[1])
-    with pytest.raises(ApiError, match="not a valid UUID"):
-        cluster[1].call("POST", "/1.0/profiles", {"name": "x"}, {"X-LXD-Node-Transaction": "not one"})
-
-
-def test_non_idempotent_request_rejects_transaction_id(cluster: Cluster) -> None:
-    """Regression: if the ID is ignored, a retry overwrites other clients' changes."""
-    url, id = "/1.0/containers/again", {"X-LXD-Node-Transaction": cluster[2].get("/internal/transaction")}
-    cluster[1].post("/1.0/containers", {"name": "again", "source": {"type": "none"}, "config": {"user.by": "others"}})
-    with pytest.raises(ApiError, match="does not support X-LXD-Node-Transaction") as refused:
-        cluster[2].call("PATCH", url, {"config": {"user.by": "repeat"}}, id)
-    assert refused.value.code == 400 and cluster[1].get(url)["config"]["user.by"] == "others"
-    cluster[1].delete(url)
-
-
 def test_cluster_error_messages_match_lxd(cluster: Cluster) -> None:
     with pytest.raises(ApiError, match='^Cluster member not found. Check the name "m9"$') as missing:
         cluster[1].get("/1.0/cluster/members/m9")

@@ -1,4 +1,4 @@
-"""Slow and retried pool and network changes, which race with the leader's cleanup of abandoned ones."""
+"""Slow and failing pool and network changes, which race with the leader's cleanup of abandoned ones."""
 
 import os
 from concurrent.futures import ThreadPoolExecutor
@@ -65,41 +65,18 @@ def test_pool_rolled_back_during_partition_is_not_reported_as_created(directory:
         cluster.stop()
 
 
-def _repeated(server: Daemon, method: str, path: str, body: object) -> list[int]:
-    """Send a request twice with the same transaction ID and return both statuses."""
-    id = {"X-LXD-Node-Transaction": server.get("/internal/transaction")}
-    return [server.request(method, path, body, id)[0] for _ in range(2)]
-
-
-def test_retry_of_rolled_back_request_fails(server: Daemon) -> None:
+def test_failed_creation_is_rolled_back(server: Daemon) -> None:
     pool = {"name": "again", "driver": "dir"}
-    assert _repeated(server, "POST", "/1.0/storage-pools", pool | {"config": {"source": "/proc/none"}}) == [500, 500]
-    assert _repeated(server, "POST", "/1.0/storage-pools", pool) == [201, 200]
-    assert _repeated(server, "PATCH", "/1.0/storage-pools/again", {"config": {"rsync.bwlimit": "1000"}}) == [200, 200]
+    assert server.request("POST", "/1.0/storage-pools", pool | {"config": {"source": "/proc/none"}})[0] == 500
+    assert server.request("POST", "/1.0/storage-pools", pool)[0] == 201
     config = {"ipv4.address": "10.97.0.1/24", "ipv6.address": "none", "raw.dnsmasq": "no-such-option"}
-    network = {"name": "again0", "config": config}
-    id = {"X-LXD-Node-Transaction": server.get("/internal/transaction")}
-    for message in ("bad option", "was rolled back"):
-        within(10, "the network is absent", lambda: "/1.0/networks/again0" not in server.get("/1.0/networks"))
-        with pytest.raises(ApiError, match=message):
-            server.call("POST", "/1.0/networks", network, id)
-
-
-def test_retried_update_does_not_undo_later_update(server: Daemon) -> None:
-    server.post("/1.0/networks", {"name": "twice0", "config": {"ipv4.address": "none", "ipv6.address": "none"}})
-    result = []
-    for path, key in ("/1.0/networks/twice0", "user.by"), ("/1.0", "core.https_allowed_origin"):
-        id = {"X-LXD-Node-Transaction": server.get("/internal/transaction")}
-        for _ in range(2):
-            server.call("PATCH", path, {"config": {key: "first"}}, id)
-        server.patch(path, {"config": {key: "later"}})
-        server.request("PATCH", path, {"config": {key: "first"}}, id)
-        result.append(server.get(path)["config"][key])
-    assert result == ["later", "later"]
+    with pytest.raises(ApiError, match="bad option"):
+        server.post("/1.0/networks", {"name": "again0", "config": config})
+    within(10, "the network is absent", lambda: "/1.0/networks/again0" not in server.get("/1.0/networks"))
 
 
 def test_unfinished_update_is_reported_as_begun(directory: Path) -> None:
-    """Regression: the error must not claim that nothing changed, nor suggest a retry that applies it twice."""
+    """Regression: the error must not claim that nothing changed."""
     cluster, path = Cluster(directory / "end", 3, PREFIX + "e"), "/1.0/networks/lxdbr0"
     cluster[1].program = patched_daemon(clustering.apply_networks_slowly)
     cluster[3].program = patched_daemon(faults.hold_transactions)
@@ -118,6 +95,6 @@ def test_unfinished_update_is_reported_as_begun(directory: Path) -> None:
             with pytest.raises(ApiError) as reported:
                 response.result()
         assert cluster[2].get(path)["config"]["dns.domain"] == "slow"
-        assert "has started" in str(reported.value) and "X-LXD-Node-Transaction" not in str(reported.value)
+        assert "has started" in str(reported.value) and "othing was changed" not in str(reported.value)
     finally:
         cluster.stop()

@@ -161,11 +161,9 @@ def test_volume_is_not_reserved_over_orphaned_data(scene: Scene) -> None:
 def test_pool_backing_store_is_removed_after_late_delete_commit(scene: Scene) -> None:
     member = scene.member
     member.post("/1.0/storage-pools", POOL | {"name": "late"})
-    headers = {"X-LXD-Node-Transaction": member.get("/internal/transaction")}
-    delete = partial(member.call, "DELETE", "/1.0/storage-pools/late", None, headers)
-    scene.late(delete)
+    scene.late(lambda: member.delete("/1.0/storage-pools/late"))
     within(10, "the backing store is removed", lambda: "what it stood on is removed: late" in member.output())
-    delete()
+    assert "/1.0/storage-pools/late" not in member.get("/1.0/storage-pools")
 
 
 @pytest.mark.release

@@ -266,15 +266,6 @@ async def test_write_with_unknown_outcome_is_not_marked_stale(tmp_path: Path, mo
         assert "x-lxd-node-stale" not in response.headers and "stale" not in response.json
 
 
-async def test_transaction_id_must_be_issued_by_cluster(tmp_path: Path) -> None:
-    """The age of any other ID is unknown, so its deduplication record could already have expired."""
-    async with single_member(tmp_path) as site:
-        given = site.node.store.new_id()
-        for id, status in (("x", 400), ("b9b2dd2b-9e16-4ad7-a2ee-3f3d6f5e2d3c", 400), (given, 201)):
-            headers = {"X-LXD-Node-Transaction": id}
-            assert (await site.request("POST", "/1.0/profiles", {"name": "p"}, headers)).status == status
-
-
 async def test_cors_headers_follow_server_config(tmp_path: Path) -> None:
     async with single_member(tmp_path) as site:
         config = {

@@ -26,7 +26,7 @@ def test_document_is_valid_openapi_3_1(document: Any) -> None:
         ("get", "/1.0", "get_server", "project target"),
         ("get", "/1.0/instances", "get_instances", "project all-projects recursion filter"),
         ("get", "/1.0/instances/{name}/state", "get_instances_by_name_state", "name project"),
-        ("put", "/1.0/profiles/{name}", "put_profiles_by_name", "name project X-LXD-Node-Transaction"),
+        ("put", "/1.0/profiles/{name}", "put_profiles_by_name", "name project"),
         ("get", "/1.0/certificates", "get_certificates", "recursion"),
     ],
 )

@@ -1,15 +1,12 @@
 """Retries and rollbacks of transactions with an unknown outcome: nothing may be applied twice."""
 
-import re
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 import trio
 
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.node.errors import AlreadyDone, Invalid, Unavailable
+from lxdnode.node.errors import Unavailable
 from lxdnode.node.records.profiles import PROFILES, Profile
 from lxdnode.node.records.schema import SCHEMA
 from lxdnode.node.store.store import Store
@@ -33,59 +30,35 @@ async def store(tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.Monke
     return Store(log, 1, SCHEMA)
 
 
-async def _increment(store: Store, transaction: str | None = None, undo: Rollback | None = None) -> None:
+async def _increment(store: Store, undo: Rollback | None = None) -> None:
     """Increment a counter, which reveals a duplicate commit."""
 
     def rule(draft: Tx) -> None:
         result = draft.get(PROFILES, "counter")
         draft.put(PROFILES, "counter", Profile(name="counter", description=str(_count(result) + 1)))
 
-    await store.transact(rule, requestor="test", request="raise", transaction=transaction, undo=undo)
+    await store.transact(rule, requestor="test", request="raise", undo=undo)
 
 
 def _count(found: Profile | None) -> int:
     return int(found.description) if found else 0
 
 
-async def _increment_with_lost_result(store: Store, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Commit an increment but lose its result. Return the transaction ID from the error."""
+async def test_unknown_outcome_says_to_check_the_result(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     commit = store.log.commit
 
     async def lost(transaction: Transaction, timeout: float = 5.0) -> Outcome:
         await commit(transaction, timeout)
         raise OutcomeUnknown(transaction.id)
 
-    with monkeypatch.context() as patch:
-        patch.setattr(store.log, "commit", lost)
-        with pytest.raises(Unavailable) as unknown:
-            await _increment(store)
-    return _id_in(unknown.value)
-
-
-def _id_in(unknown: Unavailable) -> str:
-    result = re.search("X-LXD-Node-Transaction: ([0-9a-f-]+)", str(unknown))
-    assert result
-    return result[1]
-
-
-async def test_immediate_retry_is_deduplicated(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    id = await _increment_with_lost_result(store, monkeypatch)
-    with pytest.raises(AlreadyDone):
-        await _increment(store, id)
+    monkeypatch.setattr(store.log, "commit", lost)
+    with pytest.raises(Unavailable, match="^outcome unknown: .* check the result before repeating the request$"):
+        await _increment(store)
     assert _count(store.view().get(PROFILES, "counter")) == 1
 
 
-async def test_retry_after_dedup_window_is_rejected(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    id = await _increment_with_lost_result(store, monkeypatch)
-    for _ in range(KEPT + 1):
-        await _increment(store)
-    with pytest.raises(Invalid, match="too old to determine"):
-        await _increment(store, id)
-    assert _count(store.view().get(PROFILES, "counter")) == KEPT + 2
-
-
 @pytest.mark.slow
-async def test_retry_of_pending_transaction_reports_unknown_outcome(
+async def test_write_of_unknown_outcome_can_commit_later(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = Cluster(tmp_path, nursery)
@@ -94,20 +67,15 @@ async def test_retry_of_pending_transaction_reports_unknown_outcome(
     assert leader is not None
     others = [number for number in cluster.logs if number != leader.identity.member]
     store = Store(leader, leader.identity.member, SCHEMA)
-    with monkeypatch.context() as patch, pytest.raises(Unavailable) as unknown:
+    with monkeypatch.context() as patch, pytest.raises(Unavailable, match="^outcome unknown"):
         for number in others:  # As in a power loss: the connections go silent without closing.
             patch.setattr(cluster.logs[number]._transport, "_receive", lambda member, messages: None)
         await _increment(store)
-    id = _id_in(unknown.value)
     for number in others:
         cluster.stop(number)
     await within(5, lambda: bool(leader.status().missing))
-    with pytest.raises(Unavailable, match=f"^outcome unknown, transaction {id}"):
-        await _increment(store, id)
     await cluster.start(others[0])
     await within(10, lambda: _count(store.view().get(PROFILES, "counter")) == 1)
-    with pytest.raises(AlreadyDone):
-        await _increment(store, id)
 
 
 async def _work(store: Store, shutdown: trio.CancelScope | None = None) -> list[str]:
@@ -235,45 +203,3 @@ async def test_in_doubt_transaction_stops_at_conflict_despite_leader_loss(
     with pytest.raises(Unavailable, match="conflicting changes were made"):
         await store.transact(lambda draft: draft.delete(PROFILES, "counter"), requestor="", request="", waits=True)
     assert _count(store.view().get(PROFILES, "counter")) == 2
-
-
-async def test_concurrent_retry_returns_only_committed_result(store: Store) -> None:
-    """Each run of a creating transaction function generates a different ID."""
-    transaction, responses = store.new_id(), list[str]()
-
-    def create(draft: Tx) -> str:
-        id = store.new_id()
-        draft.put(PROFILES, id, Profile(name="new"))
-        return id
-
-    async def ask() -> None:
-        with suppress(AlreadyDone):
-            responses.append(await store.transact(create, requestor="test", request="create", transaction=transaction))
-
-    async with trio.open_nursery() as both:
-        both.start_soon(ask)
-        both.start_soon(ask)
-    assert responses == [id for id, _profile in store.view().all(PROFILES)]
-
-
-async def test_retry_after_conflict_detects_that_original_committed(
-    store: Store, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    transaction, commit = store.new_id(), store.log.commit
-
-    def create(draft: Tx) -> None:
-        draft.get(PROFILES, "counter")
-        draft.register_name("profile", "new", "id")
-
-    async def ask() -> None:
-        await store.transact(create, requestor="test", request="create", transaction=transaction)
-
-    async def overtaken(change: Transaction) -> Outcome:
-        if ahead:
-            await ahead.pop(0)()
-        return await commit(change)
-
-    ahead: list[Callable[[], Awaitable[None]]] = [ask, lambda: _increment(store)]
-    monkeypatch.setattr(store.log, "commit", overtaken)
-    with pytest.raises(AlreadyDone):
-        await ask()
