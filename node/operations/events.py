@@ -187,7 +187,7 @@ class Events:
             self._publish("operation", operation.render(), operation.project, operation.author)
 
     def request_served(self, event: Event) -> None:
-        """Publish a lifecycle event that is not part of a transaction. It has no ID and cannot be replayed."""
+        """Publish a lifecycle event that is not part of a transaction. It has no ID."""
         self._publish("lifecycle", _metadata(event), project_of_url(event.source))
 
     def logging(self, _logger: object, method: str, record: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
@@ -236,22 +236,21 @@ class Events:
                 self._broadcast("lifecycle", message, clients_only=True)
 
 
-def lifecycle(item: Change | Gap, after: tuple[int, float] = (0, 0)) -> Iterator[dict[str, Any]]:
-    """Yield the lifecycle event messages of a change, skipping those up to the event ID `after`.
+def lifecycle(item: Change | Gap) -> Iterator[dict[str, Any]]:
+    """Yield the lifecycle event messages of a change.
 
     Event IDs have the form INDEX.NUMBER and are the same on every member. Missing history is reported as one `gap`
-    message, in which `from` and `to` are the first and last missing index and `id` is the position to resume from.
+    message, in which `from` and `to` are the first and last missing index.
     """
     if isinstance(item, Gap):
         reason = "these changes are no longer in the history of any reachable member"
         metadata = {"from": item.after + 1, "to": item.index, "reason": reason}
-        yield {"type": "gap", "timestamp": datetime.now(UTC), "metadata": metadata, "id": str(item.index)}
+        yield {"type": "gap", "timestamp": datetime.now(UTC), "metadata": metadata}
         return
     for number, event in enumerate(item.events):
-        if (item.index, number) > after:
-            at = datetime.fromtimestamp(item.at, UTC)
-            message = _message("lifecycle", at, _metadata(event), event.location, project_of_url(event.source))
-            yield message | {"id": f"{item.index}.{number}"}
+        at = datetime.fromtimestamp(item.at, UTC)
+        message = _message("lifecycle", at, _metadata(event), event.location, project_of_url(event.source))
+        yield message | {"id": f"{item.index}.{number}"}
 
 
 def _message(type: str, timestamp: datetime | str, metadata: Any, location: str, project: str) -> dict[str, Any]:

@@ -61,11 +61,6 @@ def names_of_ids(view: View, ids: Iterable[str]) -> list[str]:
     return sorted(project.name for project in projects if project is not None)
 
 
-def named_since(view: View, name: str) -> int:
-    """Return the log index at which a project got its name. Earlier events under that name are another project's."""
-    return view.revision(NAMES, name, names_group(KIND))
-
-
 def find_project(view: View, name: str) -> Project | None:
     """Return the project with this name, or None."""
     id = project_id(view, name)

@@ -214,7 +214,7 @@ def events() -> Iterator[str]:
     yield "## Other changes"
     yield _table(("Action", "Cause"), ((f"`{action}`", cause) for action, cause in EXPLICIT_ACTIONS.items()))
     yield "## Requests"
-    yield "These events are not in the history. They have no `id` and are not replayed."
+    yield "These events are not in the history, and have no `id`."
     rows = [
         (f"`{event.action}`", f"`{method} {_path(path)}`", f"`{_path(event.source)}`")
         for (method, path), event in REQUEST_EVENTS.items()

@@ -4,7 +4,6 @@ import base64
 import json
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
-from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -153,18 +152,6 @@ def test_permission_follows_a_rename_and_ends_with_its_instance(cluster: Cluster
     user.allow("can_edit new")
     admin.post(url("new"), {"migration": True, "project": "default"})
     assert admin.get(user.group)["permissions"] == [permission("can_view db")]
-
-
-def test_replay_omits_an_earlier_instance_of_the_same_name(cluster: Cluster, user: User) -> None:
-    create(cluster[1], "shop", "reused", target="m1")
-    cluster[1].delete(url("reused"))
-    create(cluster[1], "shop", "reused", target="m1")
-    cluster[1].post(url("reused", "/snapshots"), {"name": "end"})
-    user.allow("can_view reused")
-    with user.client.events(cluster[2], "project=shop&type=lifecycle&since=1") as events:
-        actions = (event["metadata"]["action"] for event in events if event["type"] == "lifecycle")
-        seen = list(takewhile(lambda action: action != "instance-snapshot-created", actions))
-    assert (seen.count("instance-created"), seen.count("instance-deleted")) == (1, 0)
 
 
 def test_delayed_body_does_not_reach_a_namesake(cluster: Cluster, user: User) -> None:

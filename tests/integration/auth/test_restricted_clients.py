@@ -590,14 +590,13 @@ def test_foreign_operation_and_trust_token_look_missing(cluster: Cluster, newcom
         assert id not in str(newcomer.call(cluster[2], "GET", "/1.0/operations?all-projects=true"))
 
 
-@pytest.mark.parametrize("query", ["all-projects=true", "all-projects=true&since=0"], ids=["live", "replay"])
-def test_events_show_only_objects_of_own_projects(cluster: Cluster, newcomer: Client, query: str) -> None:
-    admin, last = cluster[1], f"last-{len(query)}"
+def test_events_show_only_objects_of_own_projects(cluster: Cluster, newcomer: Client) -> None:
+    admin, last = cluster[1], "last-event"
     with temporary_project(admin, "reused"):
         admin.post("/1.0/profiles?project=reused", {"name": MARK})
     with temporary_project(admin, "reused"):
         newcomer.trust(cluster.members, ["reused", "default"])
-        with newcomer.events(cluster[2], query) as events:
+        with newcomer.events(cluster[2], "all-projects=true") as events:
             admin.request("POST", "/1.0/certificates", {"type": "client", "token": True, "name": MARK})
             admin.patch("/1.0/networks/lxdbr0", {"description": last})
             admin.post(f"/1.0/instances/{MARK}/snapshots?project={FOREIGN}", {})

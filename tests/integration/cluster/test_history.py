@@ -1,17 +1,12 @@
-"""The change history and event replay, on any member and across crashes and downtime."""
+"""The change history, on any member and across crashes and downtime."""
 
 import json
 import re
 import subprocess
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
-import trio
-from trio_websocket import wrap_client_stream
 
 from lxdnode.node.tls.keypair import generate
 from lxdnode.raft import recovery
@@ -34,39 +29,6 @@ def of_profile(rows: list[dict[str, Any]]) -> list[tuple[Any, Any]]:
     """Return the profile records before and after each change."""
     changes = [change for row in rows for change in row["changes"]]
     return [(one["before"], one["after"]) for one in changes if one["key"].startswith("profiles/")]
-
-
-def listen(member: Daemon, since: str, count: int) -> list[dict[str, Any]]:
-    """Return the first `count` lifecycle events or gaps after the event `since`."""
-
-    async def run() -> list[dict[str, Any]]:
-        stream: Any = await trio.open_unix_socket(str(member.socket))
-        with trio.fail_after(30):
-            async with trio.open_nursery() as nursery:
-                path = f"/1.0/events?type=lifecycle&since={since}"
-                socket = await wrap_client_stream(nursery, stream, "lxd", path)
-                received = [json.loads(await socket.get_message()) for _ in range(count)]
-                nursery.cancel_scope.cancel()
-        await trio.aclose_forcefully(stream)
-        return received
-
-    return trio.run(run)
-
-
-@contextmanager
-def updates(member: Daemon, name: str, count: int) -> Iterator[None]:
-    """Update a container `count` times in the background during the block."""
-
-    def run() -> None:
-        for number in range(count):
-            member.patch(f"/1.0/containers/{name}", {"config": {"user.step": str(number)}})
-
-    running = threading.Thread(target=run)
-    running.start()
-    try:
-        yield
-    finally:
-        running.join()
 
 
 def test_history_shows_requestor_and_old_and_new_values(cluster: Cluster) -> None:
@@ -147,31 +109,6 @@ def test_history_and_dump_hide_secrets(cluster: Cluster) -> None:
     assert cluster[1].request("GET", "/internal/history/chunks?after=1&until=9")[0] == 403
 
 
-@pytest.mark.release
-def test_events_replay_through_another_member_during_writes(cluster: Cluster) -> None:
-    cluster[1].post("/1.0/containers", {"name": "steps", "source": {"type": "none"}})
-    since = newest(cluster[1])
-    with updates(cluster[1], "steps", 150):
-        early = listen(cluster[1], str(since), 40)
-        rest = listen(cluster[2], early[-1]["id"], 110)
-    whole = listen(cluster[3], str(since), 150)
-    assert [event["id"] for event in early + rest] == [event["id"] for event in whole]
-    assert [event["timestamp"] for event in early + rest] == [event["timestamp"] for event in whole]
-    assert {event["metadata"]["action"] for event in whole} == {"instance-updated"}
-    assert [event["id"] for event in listen(cluster[2], whole[99]["id"], 50)] == [e["id"] for e in whole[100:]]
-    status, _headers, data = cluster[1].request(
-        "GET",
-        "/1.0/events?since=yesterday",
-        headers={
-            "Upgrade": "websocket",
-            "Connection": "Upgrade",
-            "Sec-WebSocket-Key": "dGhlIHNhbXBsZSBub25jZQ==",
-            "Sec-WebSocket-Version": "13",
-        },
-    )
-    assert status == 400 and b"yesterday" in data
-
-
 def test_history_is_complete_after_all_members_crash(cluster: Cluster) -> None:
     cluster[1].post("/1.0/profiles", {"name": "before-the-kill"})
     for number in range(20):
@@ -210,13 +147,14 @@ def test_returning_member_backfills_history(cluster: Cluster) -> None:
         cluster[1].put("/1.0/profiles/large", {"config": {"user.large": f"{number} " + "x" * 200_000}})
         cluster[1].patch("/1.0/containers/away", {"config": {"user.step": str(number)}})
     cluster[3].start().wait_ready()
-    within(30, "m3 has the full history", lambda: newest(cluster[3]) >= newest(cluster[1]))
-    events = listen(cluster[3], str(since), 50)
-    assert {event["type"] for event in events} == {"lifecycle"}
-    assert [event["id"] for event in events] == [event["id"] for event in listen(cluster[2], str(since), 50)]
-    assert "fetched missing history from a member" in cluster[3].output()
+    within(30, "m3 has caught up again", lambda: newest(cluster[3]) >= newest(cluster[1]))
+
+    def is_complete() -> bool:
+        return not [row for row in history(cluster[3], "--since", str(since)) if "gap" in row]
+
+    within(30, "m3 has filled the gap", is_complete)
+    within(10, "m3 logs the backfill", lambda: "fetched missing history from a member" in cluster[3].output())
     rows = history(cluster[3], "--since", str(since))
-    assert not [row for row in rows if "gap" in row]
     assert rows == history(cluster[1], "--since", str(since), "--until", str(rows[-1]["index"]))
     assert {re.sub(r"200\d{3}", "N", after) for _before, after in of_profile(rows)[1:]} == {"(N bytes)"}
 

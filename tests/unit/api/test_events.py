@@ -1,4 +1,4 @@
-"""The events API: message formats, authorization, replay, slow listeners and forwarding between members."""
+"""The events API: message formats, authorization, slow listeners and forwarding between members."""
 
 import base64
 import itertools
@@ -179,72 +179,40 @@ async def test_slow_listener_is_closed_without_blocking_others(tmp_path: Path, m
         assert closed.value.reason is not None and closed.value.reason.code == 1008
 
 
-async def test_since_replays_missed_events_then_streams(tmp_path: Path) -> None:
-    async with single_member(tmp_path) as site:
-        async with listening(site, "?type=lifecycle&since=0") as ear:
-            await commit_event(site, "first")
-            first = await ear.receive()
-            assert first["metadata"]["action"] == "first"
-        for number in range(5):
-            await commit_event(site, f"missed-{number}")
-        async with listening(site, f"?since={first['id']}") as ear:
-            missed = [await ear.receive("lifecycle") for _ in range(5)]
-            assert [message["metadata"]["action"] for message in missed] == [f"missed-{number}" for number in range(5)]
-            begin(site)
-            assert (await ear.receive("operation"))["metadata"]["description"] == "Working"
-            await commit_event(site, "new")
-            assert (await ear.receive("lifecycle"))["metadata"]["action"] == "new"
-
-
 async def test_events_of_one_transaction_have_distinct_ids(tmp_path: Path) -> None:
     def rule(draft: Tx) -> None:
         for number in range(3):
             draft.event(f"part-{number}", "/1.0/containers/c1")
 
-    async with single_member(tmp_path) as site:
+    async with single_member(tmp_path) as site, listening(site, "?type=lifecycle") as ear:
         await site.node.store.transact(rule, requestor="test", request="TEST")
         index = site.node.log.state.index
-        async with listening(site, f"?type=lifecycle&since={index}.0") as ear:
-            assert [(await ear.receive())["id"] for _ in range(2)] == [f"{index}.1", f"{index}.2"]
-        async with listening(site, f"?type=lifecycle&since={index}") as ear:
-            await commit_event(site, "next")
-            assert (await ear.receive())["metadata"]["action"] == "next"
+        assert [(await ear.receive())["id"] for _ in range(3)] == [f"{index}.{number}" for number in range(3)]
 
 
-@pytest.mark.parametrize("since", ["x", "-1", "1.2.3", "1."])
-async def test_invalid_since_is_rejected(tmp_path: Path, since: str) -> None:
-    async with single_member(tmp_path) as site:
-        assert (await (await site.connect()).upgrade(f"/1.0/events?since={since}")).status == 400
-
-
-async def test_slow_reader_gets_gap_event_for_pruned_history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_pruned", [False, True], ids=["kept", "pruned"])
+async def test_member_that_fell_behind_reads_events_from_history(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_pruned: bool
+) -> None:
     monkeypatch.setattr(watch, "RECENT_LIMIT", 8)
     async with single_member(tmp_path) as site:
-        since = site.node.log.state.index
-        async with listening(site, f"?type=lifecycle&since={since}") as slow:
-            for number in range(40):
-                await commit_event(site, "told", number=str(number), long="x" * 100_000)
+        start = site.node.log.state.index
+        changes = site.parts.history.replay(site.node.log, start)
+        for number in range(40):
+            await commit_event(site, f"missed-{number}")
+        if is_pruned:
             await site.node.log.history.gaps()  # Flushes the history to disk.
             await site.node.log.history.prune(time.time() + 60)
-            await commit_event(site, "after")
-            heard = [await slow.receive()]
-            while heard[-1]["metadata"].get("action") != "after":
-                heard.append(await slow.receive())
-    (place,) = [at for at, message in enumerate(heard) if message["type"] == "gap"]
-    gap, next_index = heard[place]["metadata"], int(heard[place + 1]["id"].split(".")[0])
-    before = [int(message["metadata"]["context"]["number"]) for message in heard[:place]]
-    assert 0 < place < 35 and before == list(range(place))
-    assert (gap["from"], gap["to"]) == (since + place + 1, next_index - 1)
-    assert heard[place]["id"] == str(gap["to"])
-
-
-async def test_slow_reader_catches_up_from_history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch, "RECENT_LIMIT", 8)
-    async with single_member(tmp_path) as site, listening(site, "?type=lifecycle&since=0") as slow:
-        for number in range(40):
-            await commit_event(site, "told", number=str(number), long="x" * 100_000)
-        numbers = [(await slow.receive())["metadata"]["context"]["number"] for _ in range(40)]
-        assert numbers == [str(number) for number in range(40)]
+        await commit_event(site, "after")
+        heard: list[dict[str, Any]] = []
+        while not heard or heard[-1]["metadata"].get("action") != "after":
+            heard.extend(module.lifecycle(await anext(changes)))
+    if is_pruned:
+        gap = heard[0]
+        next_index = int(heard[1]["id"].split(".")[0])
+        assert (gap["type"], gap["metadata"]["from"], gap["metadata"]["to"]) == ("gap", start + 1, next_index - 1)
+    else:
+        assert [message["metadata"]["action"] for message in heard[:-1]] == [f"missed-{n}" for n in range(40)]
 
 
 async def test_disconnected_listener_is_removed(tmp_path: Path) -> None:
