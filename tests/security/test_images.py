@@ -80,7 +80,7 @@ def test_template_with_slow_regex_input_does_not_block_daemon(server: Daemon, tm
 
 @pytest.mark.release
 def test_template_filter_arguments_count_toward_step_limit(server: Daemon, tmp_path: Path) -> None:
-    loops = b'{% for a in "x"|ljust:250 %}{% for b in "x"|ljust:250 %}{{ 1|pluralize:long }}{% endfor %}{% endfor %}'
+    loops = b'{% for a in "x"|ljust:250 %}{% for b in "x"|ljust:250 %}{{ 1|default:long }}{% endfor %}{% endfor %}'
     launch_with_template(server, tmp_path, "endless", b'{% set long="' + b"s" * 500_000 + b'" %}' + loops)
     with pytest.raises(ApiError, match="rendering takes more than 100000 steps"):
         server.put("/1.0/containers/endless/state", {"action": "start"})

@@ -51,7 +51,6 @@ class Tokens:
 
     Attributes:
         line: Template line that the tag is on.
-        filters: Names of the filters parsed so far.
 
     Raises:
         TemplateError: The text cannot be tokenized.
@@ -59,7 +58,6 @@ class Tokens:
 
     def __init__(self, text: str, line: int) -> None:
         self.line = line
-        self.filters: list[str] = []
         self._tokens: list[tuple[str, str]] = []
         position = 0
         while position < len(text):
@@ -226,8 +224,7 @@ def apply_filter(tokens: Tokens, value: Evaluate) -> Evaluate:
     name = tokens.expect_kind("name")
     work = FILTERS.get(name)
     if work is None:
-        raise TemplateError(f"unknown filter {name[:40]!r}")
-    tokens.filters.append(name)
+        raise TemplateError(f"unknown filter {name[:40]!r}. The manual lists the supported filters")
     argument = operand(tokens) if tokens.take(":") else _nothing
 
     def run(r: Rendering) -> Any:

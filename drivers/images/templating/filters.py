@@ -2,13 +2,11 @@
 
 import random
 import re
-import string
 from collections.abc import Callable, Mapping
 from datetime import datetime
 from typing import Any
 from urllib.parse import quote_plus
 
-from lxdnode.drivers.images.templating import markup
 from lxdnode.drivers.images.templating.goformat import format_time, format_value
 from lxdnode.drivers.images.templating.values import (
     TemplateError,
@@ -22,8 +20,6 @@ from lxdnode.drivers.images.templating.values import (
 )
 
 Filter = Callable[[Any, Any], Any]
-
-_KEYPAD = str.maketrans(string.ascii_letters, "22233344455566677778889999" * 2)
 
 
 def _on_text(work: Callable[[str], Any]) -> Filter:
@@ -72,25 +68,6 @@ def _truncate_characters(text: str, limit: int) -> str:
     return text[: limit - 3] + "..." if limit >= 3 else text[: max(limit, 0)]
 
 
-def _truncate_words(text: str, limit: int) -> str:
-    words = text.split()
-    if limit <= 0:
-        return ""
-    return " ".join(words if len(words) <= limit else [*words[:limit], "..."])
-
-
-def _wrap(text: str, count: int) -> str:
-    """Put `count` words on each line. Django counts characters, but pongo2 counts words."""
-    if count <= 0:
-        return text
-    words = text.split()
-    return "\n".join(" ".join(words[start : start + count]) for start in range(0, len(words), count))
-
-
-def _number_lines(text: str) -> str:
-    return "\n".join(f"{number}. {line}" for number, line in enumerate(text.split("\n"), 1))
-
-
 def _title(value: Any, _: Any) -> str:
     return re.sub(r"\b\w", lambda match: match[0].upper(), value.lower()) if isinstance(value, str) else ""
 
@@ -119,11 +96,6 @@ def _float_format(value: Any, argument: Any) -> Any:
     return f"{number:.{abs(decimals)}f}"
 
 
-def _digit(value: Any, position: Any) -> Any:
-    digits, index = to_bytes(to_string(value)), to_int(position)
-    return (digits[-index] - ord("0")) % 256 if 0 < index <= len(digits) else value
-
-
 def _date(value: Any, layout: Any) -> str:
     if not isinstance(value, datetime):
         raise TemplateError("filters date and time need a time value: use {% now %} for the current time")
@@ -137,13 +109,6 @@ def _yes_no(value: Any, argument: Any) -> str:
     return [*choices, "maybe"][2 if value is None else 0 if value else 1]
 
 
-def _pluralize(value: Any, argument: Any) -> str:
-    endings = (to_string(argument) if length(argument) else "s").split(",", 2)
-    if not is_number(value) or len(endings) > 2:
-        raise TemplateError("filter pluralize works on a number and takes at most two endings")
-    return ["", *endings][-2 if to_int(value) == 1 else -1]
-
-
 FILTERS: Mapping[str, Filter] = {
     "add": _add,
     "addslashes": _on_text(lambda text: re.sub(r"([\\'\"])", r"\\\1", text)),
@@ -154,45 +119,28 @@ FILTERS: Mapping[str, Filter] = {
     "default": lambda value, other: value if value else other,
     "default_if_none": lambda value, other: other if value is None else value,
     "divisibleby": lambda value, by: to_int(by) != 0 and to_int(value) % to_int(by) == 0,
-    "escape": _on_text(markup.escape),
-    "escapejs": _on_text(markup.escape_js),
     "first": _element(0),
     "float": lambda value, _: to_float(value),
     "floatformat": _float_format,
-    "get_digit": _digit,
     "integer": lambda value, _: to_int(value),
-    "iriencode": _on_text(markup.encode_iri),
     "join": _join,
     "last": _element(-1),
     "length": lambda value, _: length(value),
     "length_is": lambda value, size: length(value) == to_int(size),
-    "linebreaks": _on_text(markup.paragraphs),
-    "linebreaksbr": _on_text(lambda text: text.replace("\n", "<br />")),
-    "linenumbers": _on_text(_number_lines),
     "ljust": lambda value, width: to_string(value) + " " * _padding(value, width),
     "lower": _on_text(str.lower),
     "make_list": _on_text(list),
-    "phone2numeric": _on_text(lambda text: text.translate(_KEYPAD)),
-    "pluralize": _pluralize,
     "random": _random,
-    "removetags": lambda value, names: markup.remove_tags(to_string(value), to_string(names)),
     "rjust": _with_count(lambda text, width: format_value(f"%{width}s", text)),
     "safe": lambda value, _: value,
     "slice": _slice,
     "split": _split,
     "stringformat": lambda value, layout: format_value(to_string(layout), value),
-    "striptags": _on_text(markup.strip_tags),
     "time": _date,
     "title": _title,
     "truncatechars": _with_count(_truncate_characters),
-    "truncatechars_html": _with_count(markup.truncate_characters),
-    "truncatewords": _with_count(_truncate_words),
-    "truncatewords_html": _with_count(markup.truncate_words),
     "upper": _on_text(str.upper),
     "urlencode": _on_text(lambda text: quote_plus(to_bytes(text))),
-    "urlize": lambda value, escaped: markup.urlize(to_string(value), escaped=escaped is not False),
-    "urlizetrunc": _with_count(lambda text, limit: markup.urlize(text, limit=limit)),
     "wordcount": _on_text(lambda text: len(text.split())),
-    "wordwrap": _with_count(_wrap),
     "yesno": _yes_no,
 }

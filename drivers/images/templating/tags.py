@@ -1,8 +1,6 @@
 """Parse and render template tags such as `{% if %}` and `{% for %}`."""
 
 import math
-import random
-import re
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from itertools import cycle
@@ -11,31 +9,21 @@ from typing import Any
 from lxdnode.drivers.images.templating import lexer
 from lxdnode.drivers.images.templating.expressions import Tokens, apply_filter, expression, filtered, string
 from lxdnode.drivers.images.templating.goformat import format_time
-from lxdnode.drivers.images.templating.markup import escape
 from lxdnode.drivers.images.templating.values import (
     MAX_STEPS,
     Evaluate,
     Node,
     Rendering,
-    Safe,
     TemplateError,
     at_line,
     equal,
     items,
-    limited,
-    to_float,
     to_string,
 )
 
 _FORBIDDEN_TAGS = ("include", "extends", "import", "ssi")
 _FAKE_NOW = datetime(2014, 2, 5, 18, 31, 45, tzinfo=UTC)
 """The time of `{% now "..." fake %}`."""
-_LOREM = (
-    "Lorem ipsum dolor sit amet, consectetur adipisici elit, sed eiusmod tempor incidunt ut labore et dolore magna "
-    "aliqua. Ut enim ad minim veniam, quis nostrud exercitation ullamco laboris nisi ut aliquid ex ea commodi "
-    "consequat. Quis aute iure reprehenderit in voluptate velit esse cillum dolore eu fugiat nulla pariatur. Excepteur "
-    "sint obcaecat cupiditat non proident, sunt in culpa qui officia deserunt mollit anim id est laborum."
-)
 _LITERALS = {
     "openblock": "{%",
     "closeblock": "%}",
@@ -82,7 +70,7 @@ class _Parser:
         if name in _FORBIDDEN_TAGS:
             raise TemplateError(f"tag {name!r} is not allowed: templates cannot read files")
         if name not in _TAGS:
-            raise TemplateError(f"unknown or misplaced tag {name[:40]!r}")
+            raise TemplateError(f"unknown or misplaced tag {name[:40]!r}. The manual lists the supported tags")
         return _TAGS[name](self, tokens)
 
     def skip(self, end: str) -> None:
@@ -133,32 +121,15 @@ def _nothing(r: Rendering) -> None:
 
 
 def _value(tokens: Tokens) -> Node:
-    value = _printable(tokens)
+    value = expression(tokens)
     return lambda r: r.write(to_string(value(r)))
 
 
-def _printable(tokens: Tokens) -> Evaluate:
-    """Parse a template expression whose value is to be printed.
-
-    The value is HTML-escaped when autoescape is on, unless the expression uses the `safe` filter.
-    """
-    before = len(tokens.filters)
-    value = expression(tokens)
-    if "safe" in tokens.filters[before:]:
-        return value
-
-    def escaped(r: Rendering) -> Any:
-        result = value(r)
-        return escape(result) if r.autoescape and type(result) is str else result
-
-    return escaped
-
-
-def _expressions(tokens: Tokens, parse: Callable[[Tokens], Evaluate] = expression) -> list[Evaluate]:
+def _expressions(tokens: Tokens) -> list[Evaluate]:
     """Parse expressions up to the end of the tag or the word `as`."""
     expressions = []
     while tokens.next not in (("end", ""), ("name", "as")):
-        expressions.append(parse(tokens))
+        expressions.append(expression(tokens))
     return expressions
 
 
@@ -280,28 +251,10 @@ def _comment(source: _Parser, tokens: Tokens) -> Node:
 
 
 def _autoescape(source: _Parser, tokens: Tokens) -> Node:
-    mode = tokens.take("on", "off")
-    if not mode:
-        raise TemplateError("tag autoescape takes 'on' or 'off'")
-    body = source.body("endautoescape")[0]
-
-    def run(r: Rendering) -> None:
-        outer, r.autoescape = r.autoescape, mode == "on"
-        body(r)
-        r.autoescape = outer
-
-    return run
-
-
-def _block(source: _Parser, tokens: Tokens) -> Node:
-    """Parse a `block` tag. Template inheritance is not supported, so a block always renders its own body."""
-    tokens.expect_kind("name")
-    return source.body("endblock")[0]
-
-
-def _spaceless(source: _Parser, tokens: Tokens) -> Node:
-    body = source.body("endspaceless")[0]
-    return lambda r: r.write(re.sub(r">\s+<", "><", r.capture(body), flags=re.ASCII))
+    """Parse `autoescape off`, which has no effect because values are never escaped."""
+    if not tokens.take("off"):
+        raise TemplateError("tag 'autoescape' takes only 'off': HTML escaping is not supported")
+    return source.body("endautoescape")[0]
 
 
 def _filter(source: _Parser, tokens: Tokens) -> Node:
@@ -316,7 +269,7 @@ def _filter(source: _Parser, tokens: Tokens) -> Node:
 
 
 def _first_of(source: _Parser, tokens: Tokens) -> Node:
-    values = _expressions(tokens, _printable)
+    values = _expressions(tokens)
     return lambda r: r.write(to_string(next((result for value in values if (result := value(r))), None)))
 
 
@@ -382,14 +335,14 @@ def _macro(source: _Parser, tokens: Tokens) -> Node:
     def run(r: Rendering) -> None:
         defined_in = r.scope
 
-        def call(*arguments: Any) -> Safe:
+        def call(*arguments: Any) -> str:
             if len(arguments) > len(defaults):
                 raise TemplateError(f"macro {name!r} takes at most {len(defaults)} arguments")
             r.step(list(defaults))
             with r.inner({}, defined_in):
                 r.scope.update({parameter: default(r) for parameter, default in defaults.items()})
                 r.scope.update(zip(defaults, arguments, strict=False))
-                return Safe(r.capture(body))
+                return r.capture(body)
 
         r.scope[name] = call
 
@@ -401,36 +354,6 @@ def _now(source: _Parser, tokens: Tokens) -> Node:
     return lambda r: r.write(format_time(layout, _FAKE_NOW if is_fake else datetime.now().astimezone()))
 
 
-def _lorem(source: _Parser, tokens: Tokens) -> Node:
-    """Parse `lorem [COUNT] [w|p|b] [random]`: words, HTML paragraphs or plain paragraphs."""
-    count = int(tokens.expect_kind("number")) if tokens.next[0] == "number" else 1
-    method, is_random = tokens.take("w", "p", "b"), bool(tokens.take("random"))
-    parts = _LOREM.split() if method == "w" else [f"<p>{_LOREM}</p>" if method == "p" else _LOREM]
-    separator = " " if method == "w" else "\n"
-
-    def run(r: Rendering) -> None:
-        for index in range(count):
-            r.step()
-            r.write((separator if index else "") + (random.choice(parts) if is_random else parts[index % len(parts)]))
-
-    return run
-
-
-def _width_ratio(source: _Parser, tokens: Tokens) -> Node:
-    value, maximum, width = expression(tokens), expression(tokens), expression(tokens)
-    name = tokens.expect_kind("name") if tokens.take("as") else ""
-
-    def run(r: Rendering) -> None:
-        # This is one more than Django gives for exact ratios. Templates were written against LXD's result.
-        ratio = limited(math.ceil(to_float(value(r)) / to_float(maximum(r)) * to_float(width(r)) + 0.5))
-        if name:
-            r.scope[name] = ratio
-        else:
-            r.write(str(ratio))
-
-    return run
-
-
 def _template_tag(source: _Parser, tokens: Tokens) -> Node:
     name = tokens.expect_kind("name")
     if name not in _LITERALS:
@@ -440,7 +363,6 @@ def _template_tag(source: _Parser, tokens: Tokens) -> Node:
 
 _TAGS: Mapping[str, Callable[[_Parser, Tokens], Node]] = {
     "autoescape": _autoescape,
-    "block": _block,
     "comment": _comment,
     "cycle": _cycle,
     "filter": _filter,
@@ -450,12 +372,9 @@ _TAGS: Mapping[str, Callable[[_Parser, Tokens], Node]] = {
     "ifchanged": _if_changed,
     "ifequal": _if_equal(True),
     "ifnotequal": _if_equal(False),
-    "lorem": _lorem,
     "macro": _macro,
     "now": _now,
     "set": _set,
-    "spaceless": _spaceless,
     "templatetag": _template_tag,
-    "widthratio": _width_ratio,
     "with": _with,
 }

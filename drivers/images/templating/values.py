@@ -36,10 +36,6 @@ class TemplateError(Exception):
         return f"line {self.line}: {self.args[0]}" if self.line else str(self.args[0])
 
 
-class Safe(str):
-    """A string that `{% autoescape on %}` does not escape."""
-
-
 @contextmanager
 def at_line(line: int) -> Iterator[None]:
     """Attribute errors raised in the block to a template line, unless an inner block already did."""
@@ -69,7 +65,6 @@ class Rendering:
 
     def __init__(self, variables: Mapping[str, Any], deadline: float, max_steps: int) -> None:
         self.scope: ChainMap[str, Any] = ChainMap({}, dict(variables))
-        self.autoescape = False
         self._parts: list[str] = []
         self._size = 0
         self._steps = 0
@@ -165,7 +160,7 @@ def numbers(a: Any, b: Any) -> tuple[float, float]:
 
 def equal(a: Any, b: Any) -> bool:
     """Compare values as Go does: 1, 1.0 and true are all different."""
-    return bool(a == b) and (isinstance(a, str) or type(a) is type(b))
+    return bool(a == b) and type(a) is type(b)
 
 
 def length(value: Any) -> int:

@@ -1,6 +1,7 @@
 """The image template language: output identical to LXD 5.0.2, errors and resource limits."""
 
 import os
+import re
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -8,7 +9,8 @@ import pytest
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images import metadata
-from lxdnode.drivers.images.templating.tags import render
+from lxdnode.drivers.images.templating.filters import FILTERS
+from lxdnode.drivers.images.templating.tags import _TAGS, render
 from lxdnode.drivers.images.templating.values import TemplateError
 from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.linux.idmap import Entry
@@ -62,10 +64,10 @@ def put_template(volume: Path, name: str, content: bytes) -> None:
             "123 15 bc a...",
         ),
         (
-            '{{ "<b>"|escape }} {{ "<b>" }} {{ "it\'s"|addslashes }} {{ "a b&c"|urlencode }}',
-            "&lt;b&gt; <b> it\\'s a+b%26c",
+            '{{ "<b>"|safe }} {{ "<b>" }} {{ "it\'s"|addslashes }} {{ "a b&c"|urlencode }}',
+            "<b> <b> it\\'s a+b%26c",
         ),
-        ('{{ 7|divisibleby:7 }} {{ ""|yesno:"ja,nein" }} {{ 1|pluralize }}{{ 2|pluralize }}', "True nein s"),
+        ('{{ 7|divisibleby:7 }} {{ ""|yesno:"ja,nein" }}', "True nein"),
         (
             '{{ "7"|integer }} {{ "7.5"|float }} {{ 3.14159|floatformat:2 }} {{ 3|stringformat:"%03d" }}',
             "7 7.500000 3.14 003",
@@ -75,7 +77,6 @@ def put_template(volume: Path, name: str, content: bytes) -> None:
             "7 9 4 -3 1 True 1.500000",
         ),
         ("a{# a comment #}b{% comment %} {{ not.shown }} {% if %} {% endcomment %}c", "abc"),
-        ("{% spaceless %} <a> <b></b> </a> {% endspaceless %}", " <a><b></b></a> "),
         ("{% filter upper|cut:'X' %}{{ map.a }}y{% endfilter %}{% firstof map.none name 'z' %}", "Yc1"),
         (
             "{% ifequal map.a 'x' %}equal{% else %}not{% endifequal %}{% ifnotequal map.a 'x' %}un{% endifnotequal %}",
@@ -121,6 +122,26 @@ def test_invalid_template_is_rejected(text: str, message: str) -> None:
 
 
 @pytest.mark.parametrize(
+    ("text", "name"),
+    [
+        ("{% lorem %}", "lorem"),
+        ("{% autoescape on %}{% endautoescape %}", "autoescape"),
+        ("{{ name|phone2numeric }}", "phone2numeric"),
+        ("{% filter escape %}{% endfilter %}", "escape"),
+    ],
+)
+def test_unsupported_tag_or_filter_is_refused_by_name_in_any_branch(text: str, name: str) -> None:
+    with pytest.raises(TemplateError, match=f"'{name}'"):
+        render("{% if false %}" + text + "{% endif %}", VARIABLES)
+
+
+def test_manual_lists_the_supported_tags_and_filters() -> None:
+    manual = (Path(__file__).parents[3] / "doc/cloud-init.md").read_text()
+    listed = {kind: set(re.findall(r"`(\w+)", names)) for kind, names in re.findall(r"\* (Tags|Filters): (.*)", manual)}
+    assert listed == {"Tags": {*_TAGS, "verbatim"}, "Filters": set(FILTERS)}
+
+
+@pytest.mark.parametrize(
     "text",
     [
         "{{ name.upper() }}",
@@ -129,14 +150,13 @@ def test_invalid_template_is_rejected(text: str, message: str) -> None:
         "{% set n = 999999999 %}" + "{% set n = n * n %}" * 4,
         "{% set x = 'aa' %}" + "{% set x = x|add:x %}" * 40 + "{{ x }}",
         "{% set x = 'aa' %}" + "{% set x = x|join:x %}" * 40,
-        "{% lorem 999999999999 %}",
         "{% macro m() %}{{ m() }}{% endmacro %}{{ m() }}",
         "{% macro m(a=m()) %}{% endmacro %}{{ m() }}",
         "{{ " + "(" * 5000 + " }}",
         "{{ 9 ^ 9 ^ 9 }}",
         "{{ 1.5|stringformat:'%.9999999999f' }}",
         "{{ 'x'|rjust:'-9999999999' }}",
-        "{{ 'x'|ljust:999999|cut:'x'|add:'<'|join:'<'|escapejs }}",
+        "{{ 'x'|ljust:999999|cut:'x'|add:'<'|join:'<'|urlencode }}",
         "{{ 'x'|center:9999999999 }}",
         "{{ 1|stringformat:'%9999999999d' }}",
         "{{ 'ab'|center:99999|make_list|join:'wide and wider' }}",
@@ -155,7 +175,6 @@ def test_invalid_template_is_rejected(text: str, message: str) -> None:
 def test_template_cannot_escape_to_python_or_exceed_limits(text: str) -> None:
     with pytest.raises(TemplateError):
         render(text, VARIABLES)
-    assert render("{{ '" + "<" * 500000 + "'|striptags|length }}", VARIABLES) == "500000"
     assert render("{{ map.__class__ }}{{ name.upper }}{{ list.append }}", VARIABLES) == ""
 
 
@@ -206,7 +225,7 @@ def test_output_matches_recorded_lxd_output(tmp_path: Path, text: str, expected:
         ("{% if false %}\n{% elif 1 + %}\n{% endif %}", 2),
         ("{% if false %}\n{% elif 1 / 0 %}\n{% endif %}", 2),
         ("{% macro m() %}\n{{ 1 / 0 }}\n{% endmacro %}\n{{ m() }}", 2),
-        ("\n\n{% widthratio 1 0 1 %}", 3),
+        ("\n\n{% firstof 1 / 0 %}", 3),
     ],
 )
 def test_error_names_template_and_line(tmp_path: Path, text: str, line: int) -> None:
@@ -233,5 +252,5 @@ def test_date_filter_uses_go_layout() -> None:
 def test_filters_handle_long_repetitive_input(unit: str) -> None:
     """A filter that is quadratic on one of these inputs would run into the timeout of the test."""
     variables = {"text": unit * (200_000 // len(unit))}
-    for name in ("striptags", "removetags:text", "urlize", "truncatewords_html:9", "stringformat:text", "integer"):
+    for name in ("title", "addslashes", "cut:text", "stringformat:text", "integer"):
         assert render(f"{{% if text|{name} == 1.5 %}}{{% endif %}}", variables) == ""
