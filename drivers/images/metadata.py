@@ -6,9 +6,7 @@ written only inside the container's root.
 
 import io
 import os
-import tarfile
 import time
-import zlib
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -34,9 +32,6 @@ logger = structlog.get_logger(__name__)
 NAME, TEMPLATES = "metadata.yaml", "templates"
 MAX_FILE_SIZE = 1 << 20
 """Maximum size in bytes of a metadata or template file, which is read into memory."""
-_HEAD_SIZE = 64 << 10
-"""Bytes at the start of an image that are read and decompressed outside the sandbox."""
-_GZIP_WINDOW = 16 + zlib.MAX_WBITS
 MAX_YAML_DEPTH = 100
 """Maximum YAML nesting depth. Older libyaml has no limit and crashes with a stack overflow."""
 MAX_YAML_NODES = 100_000
@@ -84,36 +79,7 @@ async def read(archive: Path) -> Metadata:
     Raises:
         DriverError: The file is missing, too large or invalid.
     """
-    kind = detect(archive)
-    if (leading := await compute(_parse_first_member, archive, kind)) is not None:
-        return leading
-    return await compute(parse, await _search(archive, kind))
-
-
-def _parse_first_member(archive: Path, kind: Format) -> Metadata | None:
-    """Parse `metadata.yaml` if it is a small regular file at the start of a plain or gzip tarball, as is usual.
-
-    That saves starting four programs. Only one header is parsed, and anything unusual or damaged is left to tar.
-    """
-    if kind.extension not in (".tar", ".tar.gz"):
-        return None
-    with archive.open("rb") as file:
-        head = file.read(_HEAD_SIZE)
-    try:
-        if kind.extension == ".tar.gz":
-            stream = zlib.decompressobj(_GZIP_WINDOW)
-            head = stream.decompress(head, _HEAD_SIZE)
-            if stream.unused_data or not (stream.eof or len(head) == _HEAD_SIZE):
-                return None
-        member = tarfile.TarInfo.frombuf(head[: tarfile.BLOCKSIZE], "ascii", "replace")
-    except (zlib.error, tarfile.HeaderError):
-        return None
-    content = head[tarfile.BLOCKSIZE :]
-    if (member.name, member.type) != (NAME, tarfile.REGTYPE) or not 0 <= member.size <= len(
-        content
-    ) - tarfile.BLOCKSIZE:
-        return None
-    return parse(content[: member.size])
+    return await compute(parse, await _search(archive, detect(archive)))
 
 
 async def _search(archive: Path, kind: Format) -> bytes:

@@ -1,21 +1,17 @@
 """Detect an image's format from its magic bytes, and unpack it into `metadata.yaml`, `templates/` and `rootfs/`.
 
-The most recently used small gzip image is cached decompressed, because decompression dominates the time and the same
-image is often used repeatedly. File ownership is not shifted.
+Archives are untrusted, so only commands in a sandbox parse them. File ownership is not shifted.
 """
 
 import errno
 import os
 import shutil
 from dataclasses import dataclass
-from functools import lru_cache
 from pathlib import Path
 
 import trio
-from zlib_ng import gzip_ng, zlib_ng
 
 from lxdnode.drivers import sandbox
-from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.drivers.images import disks
 from lxdnode.drivers.storage import fsutil
@@ -25,12 +21,7 @@ _ATTRIBUTES = ("--numeric-owner", "-p", "--acls", "--xattrs", "--xattrs-include=
 _RECORD_SIZE = "--record-size=128K"
 """The most that tar reads or writes at once. With the default of 10 KiB, large files take half as long again."""
 _DEVICES = tuple(f"--exclude={path}" for path in ("dev/*", "./dev/*", "rootfs/dev/*", "./rootfs/dev/*"))
-MAX_CACHED_SIZE = 32 << 20
-"""Maximum decompressed size in bytes to cache. Above it, writing the files costs more than decompression."""
-_BLOCK = 1 << 20
 _HEAD = 512
-_SMALL_SIZE = 4 << 20
-"""Decompressed size in bytes up to which reading a tarball takes less time than starting a sandbox."""
 _NO_TRAILING_DATA = r"""test "$(
     { tar "$0" -tf /image --ignore-zeros --block-number 2>&1 || echo failed; } | sed -nE '
         /: trailing garbage after EOF|^failed$/ { p; q }
@@ -165,8 +156,6 @@ async def check_complete(archive: Path) -> None:
         if (await trio.Path(archive).stat()).st_size < max(size, _SQUASHFS_SIZE.stop):
             raise DriverError(message)
         return
-    if kind.extension == ".tar.gz" and await compute(_is_small_and_complete, archive):
-        return
     # tar accepts a file that is cut between two members, which only a decompressor would notice.
     endings = "Block of NULs" if kind.extension == ".tar" else "Block of NULs|End of File"
     try:
@@ -181,23 +170,6 @@ async def check_complete(archive: Path) -> None:
         )
     except DriverError as error:
         raise DriverError(message) from error
-
-
-def _is_small_and_complete(archive: Path) -> bool:
-    """Return whether a gzip tarball is small, intact and has an end marker. If not, tar must judge it. Blocks."""
-    if archive.stat().st_size > _SMALL_SIZE:
-        return False
-    try:
-        with gzip_ng.open(archive) as file:
-            while (header := file.read(_HEAD)) != bytes(_HEAD):
-                size = int(header[124:136].strip(b"\0 "), 8)
-                checksum = int(header[148:156].strip(b"\0 "), 8)
-                if checksum != sum(header[:148] + b" " * 8 + header[156:]) or not 0 <= size < _SMALL_SIZE - file.tell():
-                    return False
-                file.seek(size + -size % _HEAD, os.SEEK_CUR)
-            return len(file.read(_BLOCK)) < _BLOCK  # gzip's checksum is verified at the end.
-    except (OSError, EOFError, ValueError, zlib_ng.error):  # type: ignore[misc]  # Its stub is wrong.
-        return False
 
 
 async def unpack(image: Path, target: Path, *, rootfs: Path | None = None) -> None:
@@ -252,11 +224,9 @@ async def _unsquash(archive: Path, target: Path, without: str) -> None:
 
 
 async def _untar(archive: Path, kind: Format, target: Path, without: str) -> None:
-    plain = await trio.to_thread.run_sync(inflate, archive) if kind.extension == ".tar.gz" else None
     excluded = [*(_DEVICES if _in_user_namespace() else ()), *([f"--exclude={without}"] if without else [])]
-    option = "--no-auto-compress" if plain else _decompress_option(kind)
-    argv = ("tar", option, _RECORD_SIZE, *_ATTRIBUTES, *excluded, "-C", "/target", "-xf", "-")
-    with open(plain.path if plain else archive, "rb") as source:  # noqa: ASYNC230 - only tar reads it
+    argv = ("tar", _decompress_option(kind), _RECORD_SIZE, *_ATTRIBUTES, *excluded, "-C", "/target", "-xf", "-")
+    with open(archive, "rb") as source:  # noqa: ASYNC230 - only tar reads it
         await sandbox.run(*argv, stdin=source.fileno(), writes={"/target": target}, memory=kind.memory)
 
 
@@ -277,49 +247,3 @@ async def _explain(error: DriverError, archive: Path, target: Path) -> DriverErr
 def _in_user_namespace() -> bool:
     """Return whether the daemon runs in a user namespace, where it cannot create device nodes."""
     return Path("/proc/self/uid_map").read_text().split() != ["0", "0", "4294967295"]
-
-
-class MemoryFile:
-    """An in-memory file (memfd) that other processes can open by `path` while this object exists."""
-
-    def __init__(self) -> None:
-        self._descriptor = os.memfd_create("image")
-        self.size = 0
-
-    @property
-    def path(self) -> Path:
-        """The /proc path by which other processes can open the file."""
-        return Path(f"/proc/{os.getpid()}/fd/{self._descriptor}")
-
-    def write(self, data: bytes) -> None:
-        """Append data to the in-memory file."""
-        self.size += os.write(self._descriptor, data)
-
-    def __del__(self) -> None:
-        os.close(self._descriptor)
-
-
-def inflate(archive: Path) -> MemoryFile | None:
-    """Decompress a gzip file into memory, caching the last result. Call from a worker thread.
-
-    Returns None if the file is too large or corrupt. tar then handles it and reports any error.
-    """
-    stat_result = archive.stat()
-    # Trailing zero padding takes time, but does not count towards the output.
-    if stat_result.st_size > MAX_CACHED_SIZE:
-        return None
-    return _inflate(archive, stat_result.st_ino, stat_result.st_size, stat_result.st_mtime_ns)
-
-
-@lru_cache(maxsize=1)
-def _inflate(archive: Path, *_identity: int) -> MemoryFile | None:
-    memory = MemoryFile()
-    try:
-        with gzip_ng.open(archive) as file:
-            while data := file.read(_BLOCK):
-                memory.write(data)
-                if memory.size > MAX_CACHED_SIZE:
-                    return None
-    except (OSError, EOFError, zlib_ng.error):  # type: ignore[misc]  # Its stub is wrong.
-        return None
-    return memory

@@ -4,22 +4,17 @@ The disk is the second file of a split image, or `rootfs.img` in a unified one.
 """
 
 import os
-import tarfile
-import zlib
-from contextlib import suppress
 from pathlib import Path
 
 import trio
 
 from lxdnode.drivers import sandbox
-from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images import disks, metadata
 from lxdnode.drivers.images.unpack import Format, detect, extract
 from lxdnode.drivers.storage import fsutil, vm_volumes
 
 DISK = "rootfs.img"
-_PEEK_SIZE = 64 << 10
 _FIRST_ROOT = r"""grep -m1 -oE '^(\./|squashfs-root/)?rootfs(/|\.img$)'"""
 
 
@@ -32,23 +27,9 @@ async def disk_size(image: Path, rootfs: Path | None) -> int:
     if rootfs:
         return (await disks.inspect(rootfs)).size if disks.format_of(rootfs) == disks.QCOW2 else 0
     kind = detect(image)
-    if await compute(_starts_with_rootfs, image, kind) or not (member := await _find_disk(image, kind)):
+    if not (member := await _find_disk(image, kind)):
         return 0
     return disks.qcow2_size(await _first_output(image, kind, _cat(kind, member)))
-
-
-def _starts_with_rootfs(image: Path, kind: Format) -> bool:
-    """Return whether `rootfs/` is near the start of a plain or gzip tarball, which saves starting a sandbox."""
-    with image.open("rb") as file:
-        head = file.read(_PEEK_SIZE)
-    with suppress(zlib.error, tarfile.HeaderError):
-        if kind.extension == ".tar.gz":
-            head = zlib.decompressobj(16 + zlib.MAX_WBITS).decompress(head, _PEEK_SIZE)
-        while (member := tarfile.TarInfo.frombuf(head[: tarfile.BLOCKSIZE], "ascii", "replace")).size >= 0:
-            if member.name.removeprefix("./").startswith("rootfs/"):
-                return True
-            head = head[tarfile.BLOCKSIZE + member.size + -member.size % tarfile.BLOCKSIZE :]
-    return False
 
 
 async def _find_disk(image: Path, kind: Format) -> str:

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 import trio
 
-from lxdnode.drivers import sandbox
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images import metadata
 from lxdnode.drivers.images.unpack import detect, unpack
@@ -110,15 +109,6 @@ async def test_invalid_image_is_rejected_with_lxd_messages(tmp_path: Path) -> No
     image.write_bytes(busybox.archive([busybox.Entry("metadata.yaml", 0o644, b"x")]))
     with pytest.raises(DriverError, match=f"Image is missing a rootfs: {image}"):
         await unpack(image, target)
-
-
-@pytest.mark.parametrize("compress", [False, True])
-async def test_leading_metadata_is_read_without_a_command(
-    parts: busybox.Parts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, compress: bool
-) -> None:
-    monkeypatch.delattr(sandbox, "run")
-    (tmp_path / "image").write_bytes(busybox.unified(parts, compress=compress))
-    assert (await metadata.read(tmp_path / "image")).properties["os"] == "Busybox"
 
 
 async def test_damaged_metadata_tarball_is_rejected(parts: busybox.Parts, tmp_path: Path) -> None:
