@@ -247,6 +247,7 @@ class _Daemon:
                 offsite.coverages,
                 external_addresses.problems,
                 instances.runner,
+                images,
             )
         )
         return Services(

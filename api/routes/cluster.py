@@ -294,9 +294,7 @@ def _render(request: ApiRequest, view: View, member: Member) -> ClusterMember:
     threshold = node.settings.number("cluster.offline_threshold")
     known = member_status(view, member, version, node.log.liveness(), threshold)
     if member.number == node.member and node.store.exclusion_reason:
-        known = MemberStatus(
-            BLOCKED, "this server is no longer part of the cluster: see lxd-node cluster status", known.age
-        )
+        known = MemberStatus(BLOCKED, "this server is no longer part of the cluster: see lxd-node status", known.age)
     skew = node.log.skews().get(member.number)
     return ClusterMember(
         server_name=member.name,

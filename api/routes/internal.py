@@ -101,7 +101,7 @@ async def shut_down(request: ApiRequest) -> Response:
 @blueprint.api_route("GET", "/internal/cluster/status", permission=Permission.ADMIN)
 async def show_status(request: ApiRequest) -> Response:
     """Get the status of the database and the cluster members as this member sees it. Works without quorum."""
-    return sync(await status.describe(request.node, request.services.storage, request.services.images))
+    return sync(await status.describe(request.node, request.services.storage))
 
 
 @blueprint.api_route(

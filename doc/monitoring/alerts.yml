@@ -28,7 +28,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} has no quorum"
-          description: Nothing can be changed through this member, and its protected instances are killed. Run "lxd-node cluster status" on it.
+          description: Nothing can be changed through this member, and its protected instances are killed. Run "lxd-node status" on it.
 
       - alert: LxdNodeNoFailureTolerance
         expr: max by (job) (lxd_node_raft_failure_tolerance) == 0 and max by (job) (lxd_node_raft_voters) >= 3

@@ -12,7 +12,7 @@ from lxdnode.node.cli import recovery
 from lxdnode.node.cli.certificates import cluster_certificate
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import confirm, escape_unprintable, format_option, progress, show, show_dropped, yes_option
+from lxdnode.node.cli.output import confirm, format_option, progress, show, show_dropped, yes_option
 from lxdnode.node.settings.addresses import with_port
 from lxdnode.node.tls.fingerprint import fingerprint_of_pem
 
@@ -81,7 +81,7 @@ def evacuation_plan(directory: str | None, action: str, name: str, style: str) -
 @directory_option
 @format_option
 def status(directory: str | None, style: str) -> None:
-    """Show the Raft leader and term, each member's applied index, and problems that need attention."""
+    """Show the Raft leader and term, and the state of each member. "lxd-node status" lists problems."""
     response = Client(state_directory(directory)).request("GET", "/internal/cluster/status")
     if style == "table":
         store = response["store"]
@@ -89,8 +89,8 @@ def status(directory: str | None, style: str) -> None:
         role = "standalone server" if leader == _STANDALONE else f"leader {leader}"
         click.echo(f"{role}, term {store['term']}, index {store['applied']}, schema version {level}")
     show(response["members"], _STATUS, style)
-    for line in _problems(response) if style == "table" else ():
-        click.echo(escape_unprintable(line))
+    if style == "table":
+        click.echo('To see the problems of the cluster, run "lxd-node status".')
 
 
 def _fault_tolerance(response: dict[str, Any]) -> str:
@@ -104,25 +104,6 @@ def _fault_tolerance(response: dict[str, Any]) -> str:
         return f"{count} more {'member' if count == 1 else 'members'} may fail"
     voters = ", ".join(response["raft"]["voters"])
     return f"no other member may fail: the cluster needs a majority of its voters ({voters}) to accept changes"
-
-
-def _problems(response: dict[str, Any]) -> Iterator[str]:
-    """Yield one line for each problem in the cluster status that needs an administrator's attention."""
-    yield from filter(None, (response["outdated"], response["excluded"]))
-    if response["store"]["disk_full"]:
-        yield (
-            "the disk of this member is too full for the database: free up space on the file system of its state "
-            "directory"
-        )
-    if response["certificate"] != "valid":
-        yield f"the cluster's certificate: {response['certificate']} (lxd-node cluster certificate)"
-    for name, skew in response["wrong_clocks"].items():
-        yield f"the clock of {name} is {skew} the leader's: synchronize it (chrony, ntpd)"
-    yield from response.get("full_pools", ())  # The daemon may be older than this command.
-    for item in response["unknown"]:
-        yield f"unknown data without a database record (see lxd-node adopt and lxd-node forget): {item}"
-    for item in response["unknown_images"]:
-        yield f"files of an unknown image (add it again with lxc image import, or delete them): {item}"
 
 
 @cluster.command()

@@ -3,20 +3,17 @@
 from collections.abc import Iterator
 from typing import Any
 
-from lxdnode.node.cluster_admin import health
 from lxdnode.node.failover.leftovers import true_orphans
-from lxdnode.node.images.images import Images
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import daemon_version
 from lxdnode.node.records.members import MEMBERS
-from lxdnode.node.records.schema_version import outdated_message
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.tls import keypair
 from lxdnode.raft.histogram import BOUNDS
 
 
-async def describe(node: Node, storage: Storage, images: Images) -> dict[str, Any]:
+async def describe(node: Node, storage: Storage) -> dict[str, Any]:
     """Return the cluster status using only local state, so that it works when no other member responds."""
     view, status = node.store.view(), node.log.status()
     voters = status.members.voters
@@ -26,15 +23,9 @@ async def describe(node: Node, storage: Storage, images: Images) -> dict[str, An
             "term": status.term,
             "applied": status.applied,
             "commit": status.commit,
-            "disk_full": status.disk_full,
             "level": view.state.level,
         },
-        "outdated": outdated_message(view, status.needs_level) if status.needs_level else "",
         "excluded": node.store.exclusion_reason,
-        "wrong_clocks": {
-            member_db.name_of(view, member): number for member, number in health.skewed_clocks(node.log.skews()).items()
-        },
-        "certificate": keypair.validity(node.server_keypair.certificate),
         "raft": {
             "voters": [member_db.name_of(view, number) for number in voters],
             "learners": [member_db.name_of(view, number) for number in status.members.learners],
@@ -42,8 +33,7 @@ async def describe(node: Node, storage: Storage, images: Images) -> dict[str, An
         },
         "missing": [member_db.name_of(view, number) for number in status.missing],
         "members": list(_members(node, status.applied)),
-        **await _pools(node, storage),
-        "unknown_images": images.orphan_paths(view),
+        "unknown": await _orphan_paths(node, storage),
         "lateness": {"bounds": BOUNDS, "counts": node.log.loop_lag.counts},
     }
 
@@ -60,14 +50,13 @@ def summary(node: Node) -> dict[str, Any]:
     }
 
 
-async def _pools(node: Node, storage: Storage) -> dict[str, list[str]]:
-    warnings, unknown = storage.usage_monitor.warnings(), []
+async def _orphan_paths(node: Node, storage: Storage) -> list[str]:
+    """Return the paths of this member's orphaned volumes, which another member checks before it deletes a pool."""
     try:
         orphans = await true_orphans(node, storage.local_orphans)
-        unknown = [str(storage.driver(pool).path(volume)) for pool, volume in orphans]
-    except OSError as error:  # The rest of the status matters most when a disk is failing.
-        warnings.append(f"A storage pool cannot be read, so orphaned volumes are not listed: {error}")
-    return {"full_pools": warnings, "unknown": unknown}
+        return [str(storage.driver(pool).path(volume)) for pool, volume in orphans]
+    except OSError:  # The rest of the status matters most when a disk is failing. The diagnostics report the error.
+        return []
 
 
 def _members(node: Node, applied: int) -> Iterator[dict[str, Any]]:

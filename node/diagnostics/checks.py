@@ -71,6 +71,7 @@ CHECKS: dict[str, Check] = {
     "disk-space": resource_checks.check_disk_space,
     "storage-pools": resource_checks.check_pools,
     "orphaned-volumes": resource_checks.check_orphans,
+    "orphaned-images": resource_checks.check_orphaned_images,
     "trash": resource_checks.check_trash,
     "project-limits": _in_thread(project_checks.check_limits),
     "placement-groups": _in_thread(project_checks.check_placement_groups),

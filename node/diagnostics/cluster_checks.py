@@ -14,7 +14,7 @@ from lxdnode.node.records.certificates import TABLES
 from lxdnode.node.records.instances import INSTANCES, STOPPED, Expanded, expand
 from lxdnode.node.records.members import settings_of
 from lxdnode.node.records.notifications import NO_QUORUM_REMEDY, Severity
-from lxdnode.node.records.schema_version import UPGRADE_TOGETHER
+from lxdnode.node.records.schema_version import UPGRADE_TOGETHER, required_release
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.store.tables import View
 from lxdnode.node.tls import keypair
@@ -29,6 +29,12 @@ async def check_members(context: Context) -> list[Finding]:
     if reason := node.store.exclusion_reason:
         return [Finding(FindingType.MEMBER_EXCLUDED, "high", reason, "See the manual's page on recovery")]
     findings = []
+    if level := node.log.status().needs_level:  # This member's database has stopped before the change of the version.
+        name = member_db.name_of(view, context.member)
+        message = f"Member {name} is too old for this cluster, and no longer applies the cluster's changes"
+        remedy = f"Install {required_release(view, level)} on {name}"
+        url = f"{_MEMBERS_URL}/{name}"
+        findings.append(Finding(FindingType.MEMBER_OUTDATED, "high", message, remedy, name, url, cluster_wide=True))
     if missing := [member_db.name_of(view, number) for number in node.log.status().missing]:
         message = f"The cluster cannot commit changes without these voters: {', '.join(missing)}"
         protected = [instance for instance in failover_status.requested(view) if failover_policy.should_run(instance)]

@@ -47,6 +47,7 @@ class FindingType(StrEnum):
     NAMESPACES_UNAVAILABLE = "Namespaces are unavailable"
     CGROUPS_MISSING = "No cgroups"
     KERNEL_LIMIT_TOO_LOW = "Kernel limit is too low"
+    DATABASE_DISK_FULL = "Database disk is full"
     DISK_SPACE_LOW = "Low disk space"
 
     # Instances
@@ -70,6 +71,7 @@ class FindingType(StrEnum):
     # Storage
     POOL_UNAVAILABLE = "Storage pool unavailable"
     POOL_NEARLY_FULL = "Storage pool is nearly full"
+    ORPHANED_IMAGE = "Orphaned image file"
     ORPHANED_VOLUME = "Orphaned volume"
     TRASH_TAKES_SPACE = "Trash takes needed space"
     TRASH_ENTRY_WITHOUT_DATA = "Trash entry has no data"

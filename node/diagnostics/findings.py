@@ -9,6 +9,7 @@ import msgspec
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.failover.manager import Failover
+from lxdnode.node.images.images import Images
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.networks.external.problems import LastingProblems
 from lxdnode.node.networks.overlays import Overlays
@@ -94,6 +95,7 @@ class RunningDaemon:
     backups: Coverages
     address_problems: LastingProblems
     runner: Runner
+    images: Images
 
 
 @dataclass(frozen=True)

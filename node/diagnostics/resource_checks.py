@@ -32,18 +32,23 @@ _FORWARDING = {4: "net.ipv4.ip_forward", 6: "net.ipv6.conf.all.forwarding"}
 async def check_disk_space(context: Context) -> list[Finding]:
     """Check the free space and inodes of the file system that holds the database."""
     path = next(path for path in (context.directory, *context.directory.absolute().parents) if path.exists())
-    return [
+    remedy = "Delete unused images, backups or other files from it, or enlarge it"
+    findings = [
         Finding(
             FindingType.DISK_SPACE_LOW,
             "high" if gauge.fraction >= _FULL else "moderate",
             f"The file system of {context.directory} has used {gauge.fraction:.0%} of its {gauge.resource}. When it is "
             "full, this member cannot store changes",
-            "Delete unused images, backups or other files from it, or enlarge it",
+            remedy,
             gauge.resource,
         )
         for gauge in await of_file_system(path)
         if gauge.fraction >= WARN_THRESHOLD
     ]
+    if context.daemon and context.daemon.node.log.status().disk_full:
+        message = f"The file system of {context.directory} is too full for the database, so this member is read-only"
+        findings.append(Finding(FindingType.DATABASE_DISK_FULL, "high", message, remedy))
+    return findings
 
 
 async def check_pools(context: Context) -> list[Finding]:
@@ -106,6 +111,20 @@ def _orphans_of(pool: str, names: list[str]) -> Finding:
         message = f"{len(names)} volumes and snapshots, such as {first}, use space but are not in the database"
         remedy = 'On that member, "lxd-node adopt --dry-run" lists them. Recover each with adopt, or else use forget'
     return Finding(FindingType.ORPHANED_VOLUME, "low", message, remedy, pool, f"/1.0/storage-pools/{pool}")
+
+
+async def check_orphaned_images(context: Context) -> list[Finding]:
+    """Check for image files that have no database record."""
+    daemon = context.require_daemon()
+    if not daemon.node.ready.is_set():
+        raise Skip("the daemon is starting")
+    remedy = "Add the image again with lxc image import, or delete the file"
+    return [
+        Finding(
+            FindingType.ORPHANED_IMAGE, "low", f"Image file {path} uses space but is not in the database", remedy, path
+        )
+        for path in await daemon.images.orphan_paths()
+    ]
 
 
 async def check_trash(context: Context) -> list[Finding]:

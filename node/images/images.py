@@ -104,13 +104,18 @@ class Images:
         for fingerprint in db.all_fingerprints(tx):
             db.drop_removed_member(tx, fingerprint, number)
 
-    def orphan_paths(self, view: View) -> list[str]:
+    async def orphan_paths(self) -> list[str]:
         """Return the paths of the image files on this host that the database does not list for this member."""
-        if not self.directory.is_dir():
-            return []
-        paths = [path for path in self.directory.iterdir() if not path.name.startswith(".")]
-        known = {fp for fp in db.all_fingerprints(view) if self._node.member in db.member_ids(view, fp)}
+        known = self._expected_fingerprints()  # An import or a deletion may end while the directory is read.
+        paths = await trio.to_thread.run_sync(lambda: list(self.directory.glob("[!.]*")), abandon_on_cancel=True)
+        known |= self._expected_fingerprints()
         return sorted(str(path) for path in paths if path.name.partition(".")[0] not in known)
+
+    def _expected_fingerprints(self) -> set[str]:
+        """Return the fingerprints of the images that this member has or is just storing."""
+        view = self._node.store.view()
+        recorded = {fp for fp in db.all_fingerprints(view) if self._node.member in db.member_ids(view, fp)}
+        return recorded.union(self._node.local_state.names(_INTENTS))
 
     # Import
 

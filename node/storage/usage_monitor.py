@@ -1,4 +1,4 @@
-"""Warn about nearly full storage pools on this member, in the log and in `lxd-node cluster status`.
+"""Warn about nearly full storage pools in this member's log.
 
 Each threshold crossing is logged once. The same periodic check lets each driver maintain its volume limits.
 """
@@ -26,10 +26,6 @@ class UsageMonitor:
         self._pools = pools
         self._warnings: dict[str, dict[str, str]] = {}
         """Active warnings by pool name and by the resource that is running out."""
-
-    def warnings(self) -> list[str]:
-        """Return the warning messages from the last check."""
-        return [message for pool in self._pools() for message in self._warnings.get(pool.pool, {}).values()]
 
     async def check(self) -> None:
         """Check the usage of each pool once."""

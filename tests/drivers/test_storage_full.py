@@ -75,8 +75,15 @@ async def test_each_threshold_crossing_is_logged_once(tmp_path: Path) -> None:
             await fill_to(pool, share)
             with capture_logs() as records:
                 await monitor.check()
-            reported.append((len(records), len(monitor.warnings())))
-        assert reported == [(0, 0), (1, 1), (0, 1), (0, 1), (0, 1), (1, 0), (1, 1)]
+            reported.append(["has used" in record["event"] for record in records])
+        assert reported == [[], [True], [], [], [], [False], [True]]
+
+
+async def logged_warnings(pool: Driver) -> str:
+    """Return the warnings that a new usage monitor logs for a pool, one per line."""
+    with capture_logs() as records:
+        await UsageMonitor(lambda: [pool]).check()
+    return "\n".join(record["event"] for record in records if record["log_level"] == "warning")
 
 
 async def fill_to(pool: Driver, share: float) -> None:
@@ -106,27 +113,21 @@ async def test_full_disk_under_loop_file_is_reported(tmp_path: Path) -> None:
     run("mount", "-t", "tmpfs", "-o", "size=32M", "tmpfs", str(state))
     try:
         async with small(state, "btrfs") as pool:
-            monitor = UsageMonitor(lambda: [pool])
-
-            async def warnings() -> str:
-                await monitor.check()
-                return " ".join(monitor.warnings())
-
             with pytest.raises(OSError, match="No space left"):
                 write(state / "filler", bytes(32 * MIB))
             assert (
                 f"100% of its space on the host: free up space in the file system that contains {state}/disks"
-                in await warnings()
+                in await logged_warnings(pool)
             )
             with suppress(OSError):  # Background writeback can make the file system read-only before the sync does.
                 for number in range(3000):
                     (pool.path(CUSTOM) / str(number)).write_bytes(bytes(1000))
             run("btrfs", "filesystem", "sync", str(pool.mount_point), check=False)
             (state / "filler").unlink()
-            assert "has become read-only" in await warnings()
+            assert "has become read-only" in await logged_warnings(pool)
             run("umount", str(pool.mount_point))
             await pool.mount()
-            assert not await warnings()
+            assert not await logged_warnings(pool)
             await assert_recovers(pool)
     finally:
         run("umount", "--lazy", str(state))
@@ -138,9 +139,7 @@ async def assert_refuses(pool: Driver, message: str) -> None:
     for work in (partial(pool.create_volume, C2), partial(pool.restore_volume, SNAPSHOT, C1)):
         with pytest.raises(DriverError, match=FULL + message):
             await work()
-    monitor = UsageMonitor(lambda: [pool])
-    await monitor.check()
-    [warning] = monitor.warnings()
+    [warning] = (await logged_warnings(pool)).splitlines()
     assert message in warning
 
 

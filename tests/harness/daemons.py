@@ -312,6 +312,10 @@ class Daemon:
             raise AssertionError(f"lxd-node {' '.join(argv)}: {done.stderr.decode()} {done.stdout.decode()}")
         return done
 
+    def doctor(self) -> str:
+        """Return the output of `lxd-node doctor`, whose exit status depends on the findings."""
+        return self.command("doctor", check=False).stdout.decode()
+
     def kill(self) -> None:
         """Kill the daemon with SIGKILL and wait for it to exit."""
         self.signal(signal.SIGKILL)

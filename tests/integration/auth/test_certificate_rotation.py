@@ -287,9 +287,8 @@ def test_expired_certificates_only_cause_warnings(directory: Path) -> None:
         created.start().form(storage_pools=[POOL])
         for member in created.members:
             status = member.get("/internal/cluster/status")
-            assert status["certificate"] == "expired"
             assert [one["certificate"] for one in status["members"]] == ["valid", "expires in 9 days"]
-            assert "the cluster's certificate: expired" in member.command("cluster", "status").stdout.decode()
+            assert "cluster.crt has expired" in member.doctor()
             assert "a certificate must be replaced" in member.output()
         first.kill()
         first.start().wait_ready()
@@ -297,7 +296,7 @@ def test_expired_certificates_only_cause_warnings(directory: Path) -> None:
         good = generate()
         second.put("/1.0/cluster/certificate", body(good))
         wait_all_present(created, good.fingerprint)
-        assert first.get("/internal/cluster/status")["certificate"] == "valid"
+        within(10, "the finding is gone", lambda: "cluster.crt has expired" not in first.doctor())
     finally:
         created.stop()
 

@@ -251,7 +251,7 @@ def test_schema_version_rises_when_all_upgrade_and_blocks_older_member(four: Clu
     with pytest.raises(ApiError, match=message) as refused:
         four[3].post("/1.0/profiles", {"name": "never"})
     assert refused.value.code == 503
-    assert NEXT_VERSION in four[3].command("cluster", "status").stdout.decode()
+    assert f"Install lxd-node {NEXT_VERSION} on m3" in four[3].doctor()
     seen = within(5, "m3 is Blocked", lambda: one if (one := shown(four[1])["m3"])["status"] == "Blocked" else None)
     assert seen["message"] == f"too old for this cluster: install lxd-node {NEXT_VERSION}"
     assert seen["version"] == VERSION
@@ -294,5 +294,5 @@ def test_clock_skew_is_reported(four: Cluster, directory: Path) -> None:
         )
     skew = r"(59\.[7-9]|60\.[0-3]) s ahead of the leader's"  # The error is up to half of `MAX_ROUND_TRIP`.
     within(5, "the leader logs a warning", lambda: re.search(skew, four.leader().output()))
-    advice = re.compile(f"the clock of {wrong.name} is {skew}")
-    within(10, "the status shows the skew", lambda: advice.search(four[1].command("cluster", "status").stdout.decode()))
+    advice = re.compile(f"The clock of member {wrong.name} is {skew}")
+    within(10, "doctor shows the skew", lambda: advice.search(four[1].doctor()))

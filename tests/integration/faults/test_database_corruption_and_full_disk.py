@@ -154,7 +154,7 @@ def test_server_starts_on_full_disk_with_all_acknowledged_writes(small: Daemon, 
     small.put("/1.0/containers/c1/state", {"action": "stop", "force": True})
     with pytest.raises(ApiError, match="disk of this member is full"):
         small.post("/1.0/profiles", {"name": "refused"})
-    assert b"too full for the database" in small.command("cluster", "status").stdout
+    assert "too full for the database" in small.doctor()
     within(5, "the full disk is logged", lambda: "no space left for the cluster database" in small.output())
     ballast.unlink()
     within(10, "the stopped container can be deleted", lambda: small.wait_ready().delete("/1.0/containers/c1"))

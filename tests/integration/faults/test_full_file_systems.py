@@ -63,9 +63,9 @@ def test_full_disk_is_detected_before_change_is_proposed(small: Daemon) -> None:
     fill(small)
     with pytest.raises(ApiError, match="disk of this member is full"):
         small.post("/1.0/profiles", {"name": "refused", "description": "x" * 20_000})
-    assert b"too full for the database" in small.command("cluster", "status").stdout
+    assert "too full for the database" in small.doctor()
     (small.directory / "ballast").unlink()
-    within(10, "the disk has free space", lambda: b"too full" not in small.command("cluster", "status").stdout)
+    within(10, "the disk has free space", lambda: "too full" not in small.doctor())
 
 
 @pytest.mark.parametrize("small", ["ext4", "xfs"], indirect=True)

@@ -152,7 +152,7 @@ def test_custom_volume_quota_is_enforced(pool: Daemon) -> None:
 
 
 @pytest.mark.release
-def test_nearly_full_pool_is_reported_in_log_and_status(pool: Daemon) -> None:
+def test_nearly_full_pool_is_reported_in_log_and_by_doctor(pool: Daemon) -> None:
     directory = pool.mounted / "storage-pools/fast"
     space = os.statvfs(directory)
     with (directory / "filler").open("wb") as file:
@@ -160,9 +160,9 @@ def test_nearly_full_pool_is_reported_in_log_and_status(pool: Daemon) -> None:
         os.fsync(file.fileno())
     pool.terminate()  # Usage is checked at startup and then once a minute.
     pool.start().wait_ready()
-    message = 'Storage pool "fast" has used 93% of its space: delete'
-    within(10, "the status shows the warning", lambda: message in pool.command("cluster", "status").stdout.decode())
-    assert message in pool.output()
+    message = 'Storage pool "fast" has used 93% of its space'
+    within(10, "doctor shows the warning", lambda: message in pool.doctor())
+    within(10, "the warning is logged", lambda: f"{message}: delete" in pool.output())
     assert scrape(pool).value("lxd_node_storage_pool_usage_ratio", pool="fast") == pytest.approx(0.93, abs=0.02)
 
 
@@ -262,10 +262,11 @@ def test_pool_resize_completes_after_crash(pool: Daemon) -> None:
 
 
 @pytest.mark.release
-def test_status_reports_unreadable_pool(pool: Daemon) -> None:
+def test_unreadable_pool_is_reported_and_status_still_works(pool: Daemon) -> None:
     directory = pool.mounted / "storage-pools/fast/containers"
     directory.symlink_to("x" * 300)  # Simulates the I/O error of a failed btrfs.
     try:
-        assert "A storage pool cannot be read" in pool.command("cluster", "status").stdout.decode()
+        assert "The orphaned-volumes check failed" in pool.doctor()
+        assert '"lxd-node status"' in pool.command("cluster", "status").stdout.decode()
     finally:
         directory.unlink()

@@ -147,9 +147,9 @@ def test_orphaned_data_is_listed_and_kept(server: Daemon) -> None:
     (server.directory / "images").mkdir(exist_ok=True)
     lost = server.directory / "images" / ("0" * 64)
     lost.write_text("x")
-    output, status = server.command("cluster", "status").stdout.decode(), server.get("/internal/cluster/status")
-    assert f"(see lxd-node adopt and lxd-node forget): {stray}" in output and str(lost) in output
-    assert (status["unknown"], status["unknown_images"]) == ([str(stray)], [str(lost)])
+    within(10, "doctor names the volume", lambda: "default_stray" in server.doctor())
+    assert f"Image file {lost} " in server.doctor()
+    assert server.get("/internal/cluster/status")["unknown"] == [str(stray)]
     server.kill()
     server.start().wait_ready()
     with pytest.raises(ApiError, match="exists already but has no database record"):

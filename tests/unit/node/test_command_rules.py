@@ -91,9 +91,9 @@ RESPONSES: dict[str, Any] = {
     | {"is_begun": False, "created_at": 1},
     "/internal/cluster/recover": [f"instance {NAME} of {MEMBER}"],
     "/internal/cluster/restore": {"address": "", "new_pools": [], "dropped": []},
-    "/internal/cluster/status": _fields("outdated excluded wrong_clocks unknown unknown_images", {})
-    | {"leader": MEMBER, "members": [ROW], "certificate": "valid"}
-    | {"store": _fields("level term applied disk_full", 0)},
+    "/internal/cluster/status": _fields("excluded", {})
+    | {"leader": MEMBER, "members": [ROW]}
+    | {"store": _fields("level term applied", 0)},
     "/internal/history": {"entries": [ROW, ROW | {"author": "member:77"}], "gaps": [], "members": {"77": MEMBER}},
     "/internal/unknown": [{"name": f"default/custom/{NAME}", "source": "guessed", "problem": ""}],
     f".*/({NAME}|{FINGERPRINT})(/state)?": ROW,

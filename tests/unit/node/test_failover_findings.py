@@ -59,6 +59,7 @@ def context_of(tx: Tx, member: int, *silent: int) -> Any:
     node.store = MagicMock(exclusion_reason="", unreleased_members=(), view=lambda: context.view)
     node.settings.number.return_value = 20
     node.log.status().missing = missing
+    node.log.status().needs_level = None
     node.log.liveness.return_value = {number: 60 * (number in silent) for number in (1, 2, 3)}
     node.log.reports.return_value = {}
     node.members.has_lost_quorum.return_value = bool(missing)
@@ -72,6 +73,13 @@ def test_member_without_quorum_calls_nothing_protected(tx: Tx, silent: tuple[int
     context = context_of(tx, 1, *silent)
     current = status.status_of(context.view, expand(context.view, "id"), context.require_daemon().node.members)
     assert (current.status, "no quorum" in current.message) == (expected, bool(silent))
+
+
+async def test_outdated_member_reports_itself_without_quorum(tx: Tx) -> None:
+    context = context_of(tx, 1, 2, 3)
+    context.require_daemon().node.log.status().needs_level = tx.state.level + 1
+    outdated, *_others = await check_members(context)
+    assert (outdated.type, outdated.subject) == ("Outdated cluster member", "m1")
 
 
 async def test_member_without_quorum_reports_only_that_and_advises_no_removal(tx: Tx) -> None:

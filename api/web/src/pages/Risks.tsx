@@ -14,7 +14,7 @@ const OTHER = "Everything else";
 const AREAS: Record<string, { checks: string[]; page?: string; passed?: string }> = {
   Quorum: { checks: ["members", "clocks"], page: "/cluster" },
   Disks: {
-    checks: ["disk-space", "storage-pools", "orphaned-volumes", "trash"],
+    checks: ["disk-space", "storage-pools", "orphaned-volumes", "orphaned-images", "trash"],
     page: "/pools",
     passed: "All pools work, and no disk is nearly full.",
   },
