@@ -1,45 +1,18 @@
-"""Source trees of the last development version and of a simulated next release, for upgrade tests.
+"""Source trees of simulated later releases, for upgrade tests.
 
 Nothing is installed: a daemon runs a tree through PYTHONPATH with the test environment's libraries. A release with
 other dependencies would need its own virtual environment.
 """
 
-import compileall
 import shutil
-import subprocess
 from pathlib import Path
 
 from lxdnode.node.version import VERSION
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 
 ROOT = Path(__file__).resolve().parents[2]
-DEVELOPMENT_COMMIT = "b83f2a5d7e69bd0683286032ea6886e11603981c"
-"""The last commit before release 0.1.0 whose state we read. Its daemons are refused as peers."""
 NEXT_LEVEL, NEXT_VERSION = SCHEMA_VERSION + 1, "9.9.0"
 _PACKAGES = ("api", "drivers", "node", "raft", "src")
-
-
-class NotInThisClone(Exception):
-    """The clone's history does not include `DEVELOPMENT_COMMIT`."""
-
-
-def development_version(target: Path) -> Path:
-    """Extract and build `DEVELOPMENT_COMMIT` in `target`, which must not exist."""
-    packed = subprocess.run(["git", "-C", ROOT, "archive", DEVELOPMENT_COMMIT, *_PACKAGES], capture_output=True)
-    if packed.returncode:
-        raise NotInThisClone(f"{DEVELOPMENT_COMMIT[:8]} cannot be extracted: {packed.stderr.decode().strip()}")
-    target.mkdir(parents=True)
-    subprocess.run(["tar", "-x", "-C", target], input=packed.stdout, check=True)
-    library = ("-shared", "-fPIC", "-Wl,-z,now")
-    for arguments in (
-        ("lxc/interposer.c", "-o", "lxc/_interposer.so", *library),
-        ("sftp/confine.c", "-o", "sftp/_confine.so", *library),
-        ("devices/proxy/relay.c", "-o", "devices/proxy/_relay"),
-    ):
-        subprocess.run(["gcc", "-O2", *arguments], cwd=target / "drivers", check=True)
-    for package in (target / "src/lxdnode").iterdir():  # With PYTHONDONTWRITEBYTECODE, each start would compile it all.
-        compileall.compile_dir(package, quiet=2)
-    return target
 
 
 def patch_release(target: Path) -> Path:
