@@ -273,8 +273,7 @@ def _features_of_pass(agreed: frozenset[str], is_repeated: bool, has_files: bool
     features = agreed & rsync.FEATURES
     if is_repeated:
         return features - _IN_PLACE
-    compares = has_files or "xxhash" not in agreed  # A source that predates xxHash also compares its first volume.
-    return features | {"checksum"} if compares and agreed & _FIRST_PASS_CHECKSUM else features
+    return features | {"checksum"} if has_files and agreed & _FIRST_PASS_CHECKSUM else features
 
 
 class _Sender:

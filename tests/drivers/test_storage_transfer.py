@@ -17,10 +17,8 @@ from lxdnode.drivers.storage import block_volume_files, fsutil, rsync
 from lxdnode.drivers.storage.base import STATE, Driver, Kind, Volume
 from lxdnode.drivers.storage.refresh import Stage
 from lxdnode.drivers.storage.registry import find
-from lxdnode.node.http.operation_websockets import CONTROL
-from lxdnode.node.migration_protocol.fs_channel import FilesystemChannel
-from lxdnode.node.migration_protocol.messages import Header, Snapshot, encode_header
-from lxdnode.node.migration_protocol.session import FS_SOCKET, Sink, VolumeToSend, send
+from lxdnode.node.migration_protocol.messages import Header, Snapshot
+from lxdnode.node.migration_protocol.session import Sink, VolumeToSend, send
 from lxdnode.node.storage import transfer
 from lxdnode.node.storage.import_checks import validate_volume
 from lxdnode.node.storage.instance_snapshots import instance_volumes
@@ -263,24 +261,3 @@ async def test_only_scratch_volumes_of_a_previous_daemon_are_deleted(pool: Drive
 
     await transfer.Receiver(pool, transfer.TarballSource(unpack)).receive(PARTS)
     assert not left.exists()
-
-
-async def test_first_snapshot_from_an_older_server_arrives_with_checksums(tmp_path: Path, small: Path) -> None:
-    write_version(tmp_path / "source", 0)
-    features = frozenset({"xattrs", "delete", "links", "acls", "first_pass_checksum"})
-    here, there = websocket_pair()
-    sink = Sink(there, lambda text: None)
-
-    async def send_as_before() -> None:
-        control = await here.get(CONTROL)
-        await control.send(encode_header(Header(snapshots=(Snapshot("a"),), features=features)))
-        await control.receive()
-        files = FilesystemChannel(await here.get(FS_SOCKET))
-        await rsync.send(tmp_path / "source", files, features=features | {"checksum"})
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(send_as_before)
-        await sink.receive_header()
-        await sink.send_header({})
-        await sink.receive_files(small, "c")
-    assert await rsync.is_identical(tmp_path / "source", small)
