@@ -2,8 +2,8 @@
 
 The leader distributes this data in its heartbeats. Followers send their reports and clocks in the responses.
 
-A follower that announces `brief` gets only what is unusual or has changed, so that its traffic does not grow with the
-number of members. Until then, as on a new connection, it gets everything.
+A heartbeat has only what is unusual or has changed, so that a follower's traffic does not grow with the number of
+members.
 """
 
 from collections.abc import Callable, Collection
@@ -13,9 +13,9 @@ from lxdnode.raft.consensus.pysyncobj_adapter import HEARTBEAT, Message
 
 CLOCK_CHECK_INTERVAL = 2.0  # Seconds between clock skew measurements of a member.
 MAX_ROUND_TRIP = 0.5  # Discard slower round trips: the measurement error is half the round-trip time.
-SILENT = 0.5  # Brief heartbeats omit the members that were heard from within this many seconds.
-SKEW_STEP = 0.1  # Brief heartbeats omit the clock skews until one has changed by this many seconds.
-RESEND_INTERVAL = 60.0  # Seconds after which a brief heartbeat repeats all reports and skews, in case any were dropped.
+SILENT = 0.5  # Heartbeats omit the members that were heard from within this many seconds.
+SKEW_STEP = 0.1  # Heartbeats omit the clock skews until one has changed by this many seconds.
+RESEND_INTERVAL = 60.0  # Seconds after which a heartbeat repeats all reports and skews, in case any were dropped.
 UNSET = float("-inf")
 
 
@@ -30,8 +30,6 @@ class Liveness:
     _last_contact: dict[int, float] = field(default_factory=dict)
     _table: dict[int, float] = field(default_factory=dict)
     _table_at: float | None = None
-    _is_table_brief: bool = False
-    _brief_members: set[int] = field(default_factory=set)
     _sent_skews: dict[int, dict[int, float]] = field(default_factory=dict)
     _resent_at: dict[int, float] = field(default_factory=dict)
     _sent_to_leader: tuple[int, int, bytes] | None = None
@@ -50,7 +48,6 @@ class Liveness:
     def forget_link(self, member: int) -> None:
         """Forget which reports were sent to a member, because they may have been lost with its old connection."""
         self._resent_at.pop(member, None)
-        self._brief_members.discard(member)
         if self._sent_to_leader is not None and self._sent_to_leader[0] == member:
             self._sent_to_leader = None
 
@@ -62,8 +59,7 @@ class Liveness:
         ages = {member: now - self._last_contact.get(member, self.started) for member in members}
         if leader != self.own and self._table_at is not None:
             elapsed = now - self._table_at
-            table = dict.fromkeys(members, 0.0) | self._table if self._is_table_brief else self._table
-            reported_ages = {member: table[member] + elapsed if member in table else ages[member] for member in members}
+            reported_ages = {member: self._table.get(member, 0.0) + elapsed for member in members}
             if leader is not None and leader in members:  # The leader may have joined while this member was offline.
                 reported_ages[leader] = ages[leader]
             ages = (
@@ -82,22 +78,18 @@ class Liveness:
             return
         self._sent_at[member] = now
         self.reports[self.own] = self.report
-        is_brief = member in self._brief_members
-        if now - self._resent_at.get(member, UNSET) >= (RESEND_INTERVAL if is_brief else CLOCK_CHECK_INTERVAL):
+        if now - self._resent_at.get(member, UNSET) >= RESEND_INTERVAL:
             self._resent_at[member], self._sent_reports[member], self._sent_skews[member] = now, {}, {}
         known = self._sent_reports[member]
         if known != self.reports:
             message["reports"] = dict(self.reports.items() - known.items())
             known.update(self.reports)
         ages = self.ages(members, now, self.own)
-        if is_brief:
-            message["silent"] = {number: age for number, age in ages.items() if age > SILENT}
-        else:
-            message["ages"] = ages
+        message["silent"] = {number: age for number, age in ages.items() if age > SILENT}
         if now - self._clock_asked_at.get(member, UNSET) >= CLOCK_CHECK_INTERVAL:
             self._clock_asked_at[member] = message["asked_at"] = now
             self.skews = {number: skew for number, skew in self.skews.items() if number in members} | {self.own: 0.0}
-            if not is_brief or self._skews_differ(self._sent_skews[member]):
+            if self._skews_differ(self._sent_skews[member]):
                 message["skews"] = self._sent_skews[member] = dict(self.skews)
 
     def _skews_differ(self, sent: dict[int, float]) -> bool:
@@ -106,8 +98,7 @@ class Liveness:
         return any(abs(skew - sent[number]) > SKEW_STEP for number, skew in self.skews.items())
 
     def on_response(self, member: int, message: Message, now: float) -> None:
-        if message.get("brief"):
-            self._brief_members.add(member)
+        if message.get("resend"):
             self._resent_at.pop(member, None)  # A starting member may have ignored the earlier heartbeats.
         if "report" in message:
             self.reports[member] = message["report"]
@@ -124,7 +115,7 @@ class Liveness:
         last_sent = (leader, message["term"], self.report)
         if last_sent != self._sent_to_leader:
             if self._sent_to_leader is None or self._sent_to_leader[:2] != last_sent[:2]:
-                message["brief"] = True
+                message["resend"] = True
             self._sent_to_leader = last_sent
             message["report"] = self.report
         if self._clock_question is not None and self._clock_question[0] == message["term"]:
@@ -132,8 +123,9 @@ class Liveness:
         self._clock_question = None
 
     def on_heartbeat(self, message: Message, now: float) -> None:
-        if (table := message.get("ages", message.get("silent"))) is not None:
-            self._table, self._table_at, self._is_table_brief = table, now, "silent" in message
+        if "silent" in message:
+            self._table = message["silent"]
+            self._table_at = now
         if "asked_at" in message:
             self._clock_question = message["term"], message["asked_at"]
         self.skews = message.get("skews", self.skews)

@@ -21,7 +21,7 @@ def test_new_member_starts_with_zero_heartbeat_age() -> None:
 def test_last_reported_ages_are_used_without_leader() -> None:
     liveness = Liveness(3, 0.0, clock=lambda: 0.0)
     liveness.record_contact(1, 100.0)
-    liveness.on_heartbeat({"ages": {1: 0.0, 2: 0.5, 3: 0.0}}, 100.0)
+    liveness.on_heartbeat({"silent": {2: 0.5}}, 100.0)
     for leader in (1, None):
         assert liveness.ages({1, 2, 3}, 101.0, leader) == {1: 1.0, 2: 1.5, 3: 0.0}
 
@@ -29,7 +29,7 @@ def test_last_reported_ages_are_used_without_leader() -> None:
 def test_leader_may_be_unknown_member() -> None:
     """The leader joined while this member was offline."""
     liveness = Liveness(3, 0.0, clock=lambda: 0.0)
-    liveness.on_heartbeat({"ages": {1: 0.0, 3: 0.0, 4: 0.0}}, 100.0)
+    liveness.on_heartbeat({"silent": {}}, 100.0)
     assert liveness.ages({1, 3}, 101.0, 4) == {1: 1.0, 3: 0.0}
 
 
@@ -44,7 +44,7 @@ class Link:
         self.follower.report = b"report"
         self.silent: set[int] = set()
 
-    def beat(self, *, is_old: bool = False) -> Message:
+    def beat(self) -> Message:
         """Exchange a heartbeat that includes a clock check, and return it."""
         self.now += CLOCK_CHECK_INTERVAL
         for member in set(self.members) - self.silent:
@@ -55,8 +55,6 @@ class Link:
         self.follower.record_contact(1, self.now)
         self.follower.on_heartbeat(heartbeat, self.now)
         self.follower.fill_response(1, response)
-        if is_old:
-            response.pop("brief", None)
         self.leader.on_response(2, response, self.now)
         return heartbeat
 
@@ -66,7 +64,7 @@ def test_idle_heartbeat_does_not_grow_with_cluster() -> None:
     assert len(msgspec.msgpack.encode(large)) == len(msgspec.msgpack.encode(small))
 
 
-def test_brief_heartbeats_carry_every_change() -> None:
+def test_heartbeats_carry_every_change() -> None:
     link = Link(4)
     for _ in range(3):
         link.beat()
@@ -82,14 +80,6 @@ def test_member_that_ignored_its_first_heartbeats_gets_all_reports() -> None:
     link.beat()
     link.beat()
     assert link.follower.reports == link.leader.reports
-
-
-def test_member_that_returns_with_older_version_gets_full_tables() -> None:
-    link = Link(4)
-    link.beat()
-    link.leader.forget_link(2)
-    for _ in range(3):
-        assert link.beat(is_old=True).keys() == {"term", "ages", "reports", "asked_at", "skews"}
 
 
 def test_learners_get_a_third_of_the_heartbeats() -> None:
