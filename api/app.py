@@ -27,7 +27,6 @@ from lxdnode.api.server.websockets import Socket
 from lxdnode.drivers import cpu_work
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, Unavailable, error_message, first_exception
 from lxdnode.node.machinery import budgets
-from lxdnode.node.records.schema_version import unreleased_peer_message
 from lxdnode.node.services import Services
 from lxdnode.node.settings.settings import Settings
 
@@ -233,8 +232,6 @@ async def _admit(app: App, incoming: BaseRequestWebsocket) -> Response | None:
 
 async def _check_access(route: Route, request: ApiRequest) -> Response | None:
     """Check a request's authorization, method and headers. Return an early response, or None to proceed."""
-    if request.caller.peer.is_unreleased:
-        raise Unavailable(unreleased_peer_message("The member that sent this request"))
     # The secret alone opens an operation's websocket, also if the token has expired since the operation began.
     if not (request.caller.trusted or request.caller.peer.metrics_only or (route.websocket and route.allow_untrusted)):
         request.node.trust.oidc.check(request.headers)

@@ -237,7 +237,7 @@ class TlsListener:
         with self._untrusted.track(host) as scope:
             if not await self._handshake(stream, queue):
                 return
-            peer = self._peer(stream, f"[{host}]:{port}" if ":" in host else f"{host}:{port}", metrics_only)
+            peer = self._peer(stream.certificate, f"[{host}]:{port}" if ":" in host else f"{host}:{port}", metrics_only)
             if self._server.trusts(peer):
                 self._untrusted.untrack(scope)
             if stream.protocol == RAFT and not metrics_only:
@@ -258,8 +258,7 @@ class TlsListener:
             return False
         return True
 
-    def _peer(self, stream: TLSStream, address: str, metrics_only: bool) -> Peer:
-        certificate = stream.certificate
+    def _peer(self, certificate: bytes, address: str, metrics_only: bool) -> Peer:
         signed = self._authority is None or (
             is_signed(certificate, self._authority)
             and x509.load_der_x509_certificate(certificate).serial_number not in self._revoked_serials
@@ -272,7 +271,6 @@ class TlsListener:
             fingerprint=fingerprint,
             signed=signed,
             metrics_only=metrics_only,
-            is_unreleased=stream.server_name == _OWN_NAME and stream.protocol not in (RAFT, MEMBER_HTTP),
         )
 
 

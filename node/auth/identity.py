@@ -34,8 +34,6 @@ class Peer(msgspec.Struct, frozen=True, kw_only=True):
     """False in PKI mode if the CA did not sign the certificate or has revoked it. It is then never trusted."""
     metrics_only: bool = False
     """Whether the client connected to `core.metrics_address`, where it is never trusted."""
-    is_unreleased: bool = False
-    """Whether it has connected as the members from before release 0.1.0 do. Its requests are refused."""
     uid: int = -1
     gid: int = -1
     pid: int = -1

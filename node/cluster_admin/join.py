@@ -26,11 +26,11 @@ from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.http.connection import request
 from lxdnode.node.members.db import find_member, finish_join
 from lxdnode.node.members.join_request import JoinPayload, JoinResource
-from lxdnode.node.members.peers import RevocableStream, UnreleasedPeer, dial, dial_raft
+from lxdnode.node.members.peers import RevocableStream, dial, dial_raft
 from lxdnode.node.server.tls_endpoints import Endpoints
-from lxdnode.node.settings.db import advertised_address, change
+from lxdnode.node.settings.db import advertised_address
 from lxdnode.node.state import Node
-from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.store.tables import View
 from lxdnode.node.tls import keypair
 from lxdnode.node.tls.fingerprint import fingerprint_of_pem
 from lxdnode.node.tls.keypair import KeyPair
@@ -138,8 +138,6 @@ class Join:
         )
         try:
             metadata = await self._request("/internal/cluster/accept", joiner)
-        except UnreleasedPeer as error:
-            raise NodeError(f"{error}. If it runs LXD instead, it cannot be joined") from None
         except NodeError as error:
             raise NodeError(_join_error_message(str(error))) from error
         return msgspec.convert(metadata, JoinResponse)
@@ -188,12 +186,7 @@ class Join:
         node.switch_raft_node(self._session.log, accepted.number)
         self._sessions.start_tasks()
         await self._resources.create_all_on_host()
-
-        def joined(tx: Tx) -> None:
-            finish_join(tx, accepted.number)
-            # An older cluster ignores the addresses in the join request.
-            change(tx, accepted.number, self._addresses, "", replace=False)
-
+        joined = partial(finish_join, number=accepted.number)
         await node.store.transact(joined, requestor=_REQUESTOR, request="PUT /1.0/cluster", undo=undo, joins=True)
 
     async def _abort_on_cluster(self) -> None:

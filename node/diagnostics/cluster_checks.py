@@ -14,7 +14,7 @@ from lxdnode.node.records.certificates import TABLES
 from lxdnode.node.records.instances import INSTANCES, STOPPED, Expanded, expand
 from lxdnode.node.records.members import settings_of
 from lxdnode.node.records.notifications import NO_QUORUM_REMEDY, Severity
-from lxdnode.node.records.schema_version import UPGRADE_TOGETHER, required_release
+from lxdnode.node.records.schema_version import required_release
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.store.tables import View
 from lxdnode.node.tls import keypair
@@ -47,12 +47,6 @@ async def check_members(context: Context) -> list[Finding]:
     for member in member_db.members(view):
         name, status = member.name, member_status(view, member, daemon_version(member, reports), ages, threshold)
         url = f"{_MEMBERS_URL}/{name}"
-        if member.number in node.store.unreleased_members and member.number not in node.members.reachable():
-            message = f"Member {name} is refused: it runs a development version from before release 0.1.0"
-            findings.append(
-                Finding(FindingType.MEMBER_OUTDATED, "high", message, UPGRADE_TOGETHER, name, url, cluster_wide=True)
-            )
-            continue
         instances = ""
         if status.status == OFFLINE and member.number != context.member:
             instances = await instances_at_stake(view, member.number, node.members)
@@ -61,7 +55,8 @@ async def check_members(context: Context) -> list[Finding]:
             if not missing:  # A removal needs a quorum.
                 remedy += f". If it is lost for good, run: lxd-node cluster remove {name} --force"
         elif status.status == BLOCKED:
-            type, remedy = FindingType.MEMBER_OUTDATED, f"Upgrade lxd-node on {name} and restart it"
+            type = FindingType.MEMBER_OUTDATED
+            remedy = f"Upgrade lxd-node on {name} and restart it"
         else:
             continue
         message = f"Member {name} is {status.status.lower()}: {status.message}" + (instances and f". {instances}")

@@ -24,7 +24,7 @@ from lxdnode.node.records.members import (
     is_witness,
     settings_of,
 )
-from lxdnode.node.records.schema_version import FIRST_RELEASED_SCHEMA_VERSION, required_release, unreleased_peer_message
+from lxdnode.node.records.schema_version import required_release
 from lxdnode.node.settings import candid
 from lxdnode.node.settings.settings import value_of
 from lxdnode.node.store.tables import Tx, View
@@ -288,8 +288,6 @@ def accept(tx: Tx, joiner: Member) -> Member:
     check_name(joiner.name)
     if not joiner.address:
         raise Invalid("node address must not be empty")
-    if joiner.level < FIRST_RELEASED_SCHEMA_VERSION:
-        raise Invalid(unreleased_peer_message("The joining server", "Upgrade it first"))
     if joiner.level < tx.state.level:
         raise Invalid(
             f"schema version mismatch: cluster has {tx.state.level}, the joining server {joiner.level}: "

@@ -6,7 +6,6 @@ from contextlib import asynccontextmanager
 from functools import lru_cache, partial
 from pathlib import Path
 
-import structlog
 import trio
 from OpenSSL import SSL
 from OpenSSL.crypto import FILETYPE_ASN1, X509, dump_certificate
@@ -18,7 +17,6 @@ from lxdnode.node.machinery.trio_util import StreamWrapper, run_until, take_turn
 from lxdnode.node.members.db import find_member, name_of, pins
 from lxdnode.node.members.members import REACHABLE_WITHIN
 from lxdnode.node.records.members import MEMBERS
-from lxdnode.node.records.schema_version import unreleased_peer_message
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import View
 from lxdnode.node.tls.chain_limits import reject_expensive_chains
@@ -26,10 +24,9 @@ from lxdnode.node.tls.fingerprint import fingerprint_of
 from lxdnode.node.tls.stream import Step, TLSStream
 from lxdnode.raft.consensus.membership import is_removed
 
-logger = structlog.get_logger(__name__)
 RAFT_PROTOCOL = "lxd-node-raft/2"
 HTTP_PROTOCOL = "lxd-node-http/1"
-"""ALPN name of HTTP/1.1 between members. Daemons from before release 0.1.0 know neither name, and so are recognized."""
+"""ALPN name of HTTP/1.1 between members. Another server, such as LXD, is recognized by not knowing it."""
 MEMBER_SNI = "member.lxd-node"
 """TLS server name (SNI) that asks a member to present its own certificate instead of the cluster's."""
 _CONNECT_TIMEOUT = 4.0
@@ -39,10 +36,6 @@ _MIN_OFFLINE_WAIT = 0.5
 """Minimum seconds before a member is declared offline, because a new leader has not heard from anyone yet."""
 _QUERY_LIMIT = 120.0
 """Seconds after which a query fails although the member still sends heartbeats."""
-
-
-class UnreleasedPeer(Unavailable):
-    """The server does not speak the protocols of members, because it is from before release 0.1.0."""
 
 
 class Peers:
@@ -64,29 +57,16 @@ class Peers:
         keys = pins(member)
         try:
             return await dial_member(self._directory, member.address, keys)
-        except UnreleasedPeer:
-            raise UnreleasedPeer(unreleased_peer_message(f"Member {member.name}")) from None
         except Unavailable as error:
             raise Unavailable(f"{error}. Start lxd-node on member {member.name}, or check its network") from error
 
     async def connect_raft(self, number: int) -> trio.abc.Stream:
-        """Open a Raft stream to a member, and update `Store.unreleased_members`.
+        """Open a Raft stream to a member.
 
         Raises:
-            OSError: The member is unreachable, or is refused.
+            OSError: The member is unreachable.
         """
-        unreleased = self._store.unreleased_members
-        try:
-            stream = await dial_raft(self._directory, partial(self._address_and_pins, number))
-        except OSError as error:
-            if not isinstance(error.__cause__, UnreleasedPeer):
-                unreleased.discard(number)
-            elif number not in unreleased:
-                unreleased.add(number)
-                logger.error(unreleased_peer_message(f"Member {name_of(self._store.view(), number)}"))
-            raise
-        unreleased.discard(number)
-        return stream
+        return await dial_raft(self._directory, partial(self._address_and_pins, number))
 
     def _address_and_pins(self, number: int) -> tuple[str, set[str]]:
         """Return a member's address and accepted key fingerprints, or empty values if it has no record."""
@@ -222,8 +202,7 @@ async def dial(
         name: Server name (SNI) to request, or "" for none.
 
     Raises:
-        Unavailable: The server is unreachable or presented another certificate.
-        UnreleasedPeer: The server does not know `protocol`.
+        Unavailable: The server is unreachable, presented another certificate or does not know `protocol`.
     """
     host, _colon, port = address.rpartition(":")
     if not port.isdecimal():
@@ -239,7 +218,7 @@ async def dial(
                 step = _run_now if protocol == RAFT_PROTOCOL else partial(_run_in_turn, timeout)
                 stream = await _pinned_handshake(raw, _own_context(directory, protocol), pins, name, step)
                 if stream.protocol != protocol.encode():
-                    raise UnreleasedPeer(unreleased_peer_message(f"The server at {address}"))
+                    raise Unavailable(f"The server at {address} is not lxd-node. An LXD cluster cannot be joined")
                 return stream
             except BaseException:
                 await trio.aclose_forcefully(raw)

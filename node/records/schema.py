@@ -4,7 +4,7 @@ import msgspec
 
 from lxdnode.node.records import lifecycle_events
 from lxdnode.node.records.members import MEMBERS
-from lxdnode.node.records.schema_version import outdated_message, unreleased_peer_message
+from lxdnode.node.records.schema_version import outdated_message
 from lxdnode.node.store.store import Schema
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.fsm.transaction import Transaction
@@ -22,4 +22,4 @@ def _describe_member(view: View, number: int) -> str:
     return f"{member.name} ({member.address})" if member else ""
 
 
-SCHEMA = Schema(_with_events, _describe_member, outdated_message, unreleased_peer_message)
+SCHEMA = Schema(_with_events, _describe_member, outdated_message)

@@ -7,9 +7,6 @@ from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 
 OLDEST_SCHEMA_VERSION = 4
 """The oldest schema version of a database that can be read."""
-FIRST_RELEASED_SCHEMA_VERSION = 7
-"""The schema version of release 0.1.0. Daemons with an older one are refused as peers."""
-UPGRADE_TOGETHER = "Stop lxd-node on all members, upgrade all of them, and then start them again"
 
 
 def check_not_too_old(level: int, source: str) -> None:
@@ -20,14 +17,6 @@ def check_not_too_old(level: int, source: str) -> None:
             f"{OLDEST_SCHEMA_VERSION}. Nothing was changed. Export the instances with the version that wrote it, and "
             "import them into a new server"
         )
-
-
-def unreleased_peer_message(peer: str, remedy: str = UPGRADE_TOGETHER) -> str:
-    """Return the error message that refuses a daemon from before release 0.1.0. `peer` is its subject."""
-    return (
-        f"{peer} runs a development version of lxd-node from before release 0.1.0, which cannot share a cluster with "
-        f"later versions. {remedy}"
-    )
 
 
 def common_schema_version(view: View) -> int:

@@ -98,7 +98,6 @@ class Schema:
     with_events: Callable[[Tx, Transaction], Transaction]
     describe_member: Callable[[View, int], str]
     outdated_message: Callable[[View, int], str]
-    unreleased_peer_message: Callable[[str], str]
 
 
 class Store:
@@ -115,8 +114,6 @@ class Store:
         self._schema = schema
         self._admit = admit
         self.member = member
-        self.unreleased_members: set[int] = set()
-        """IDs of the members that were refused when they were last dialled, for being from before release 0.1.0."""
         self._commit_markers = CommitMarkers()
         self._evaluator = Evaluator()
         self.history_allowance = budgets.Allowance(budgets.HISTORY, budgets.HISTORY_REFILL)
@@ -382,9 +379,6 @@ class Store:
         """Return the error message for a write without quorum, naming the unreachable members."""
         if self.exclusion_reason:
             return self.exclusion_reason
-        if unreleased := self.unreleased_members.intersection(error.missing):
-            peer = f"Member {self._names([min(unreleased)])}"
-            return f"No quorum: nothing was changed. {self._schema.unreleased_peer_message(peer)}"
         names = self._names(error.missing)
         if not names:
             return f"No quorum: {error}. Nothing was changed; try again in a moment"

@@ -172,11 +172,6 @@ class TLSStream(trio.abc.HalfCloseableStream):
         return self._tls.get_alpn_proto_negotiated()
 
     @property
-    def server_name(self) -> bytes:
-        """The server name (SNI) that the client has requested, or b"" if there is none."""
-        return self._tls.get_servername() or b""
-
-    @property
     def certificate(self) -> bytes:
         """The peer's certificate in DER format, or b"" if it presented none.
 

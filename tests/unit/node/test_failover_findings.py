@@ -56,7 +56,7 @@ def context_of(tx: Tx, member: int, *silent: int) -> Any:
     missing = silent if len(silent) > 1 else ()
     context = MagicMock(view=tx.preview(), member=member)
     node = context.require_daemon().node
-    node.store = MagicMock(exclusion_reason="", unreleased_members=(), view=lambda: context.view)
+    node.store = MagicMock(exclusion_reason="", view=lambda: context.view)
     node.settings.number.return_value = 20
     node.log.status().missing = missing
     node.log.status().needs_level = None

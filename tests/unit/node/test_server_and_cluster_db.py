@@ -2,7 +2,6 @@
 
 import ssl
 
-import msgspec
 import pytest
 
 from lxdnode.node.certificates import db as certificate_db
@@ -288,7 +287,6 @@ def test_interrupted_join_is_found_by_fingerprint(clustered: FakeDatabase) -> No
         (joiner(name="a"), "cluster already has node with name a"),
         (joiner(address="192.0.2.1:8443"), "cluster already has node with address 192.0.2.1:8443"),
         (joiner(address=""), "node address must not be empty"),
-        (msgspec.structs.replace(joiner(), level=6), "The joining server .* before release 0.1.0.*Upgrade it first"),
     ],
 )
 def test_conflicting_or_invalid_joiner_is_rejected(clustered: FakeDatabase, other: Member, message: str) -> None:
