@@ -75,6 +75,7 @@ from lxdnode.node.operations.operations import Operations
 from lxdnode.node.projects import admission
 from lxdnode.node.records.projects import project_id
 from lxdnode.node.records.schema import SCHEMA
+from lxdnode.node.records.schema_version import check_stored_version
 from lxdnode.node.server.configuration import Configuration
 from lxdnode.node.server.environment import HostInfo
 from lxdnode.node.server.tls_endpoints import Endpoints, Listener
@@ -106,6 +107,7 @@ def run(directory: Path, *, logfile: str | None, group: str | None, level: str) 
         NodeError: The daemon could not start or failed.
     """
     garbage_collector.tune_malloc()
+    check_stored_version(directory / "raft")  # First, because an older state directory must stay exactly as it is.
     events = Events()
     logging.configure(level, logfile, events.logging)
     os.umask(0o022)  # The inherited umask may be 077, but container root must traverse some of our directories.

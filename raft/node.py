@@ -19,7 +19,7 @@ from lxdnode.raft.consensus.pysyncobj_adapter import Message
 from lxdnode.raft.consensus.raw_node import LAG_THRESHOLD, RawNode
 from lxdnode.raft.errors import NotProposed, Stale
 from lxdnode.raft.fsm.state import State, apply
-from lxdnode.raft.fsm.transaction import Members, Outcome, Transaction, encode, required_schema_version
+from lxdnode.raft.fsm.transaction import Members, Outcome, Transaction, encode
 from lxdnode.raft.fsm.watch import Change, Watch
 from lxdnode.raft.histogram import Histogram
 from lxdnode.raft.history.service import HistoryService
@@ -166,13 +166,6 @@ class RaftNode:
         return cls(directory, dial, copy_until=index)
 
     # Public API.
-
-    def logged_schema_version(self) -> int:
-        """Return the schema version that the database has once its whole log is applied, or 0 if it is empty."""
-        journal = self._driver.journal
-        unapplied = journal.entries(self.state.index + 1, journal.last)
-        logged = max((required_schema_version(command) for command, _index, _term in unapplied), default=0)
-        return max(logged, self.state.level if self.state.index else 0)
 
     @property
     def state(self) -> State:

@@ -107,6 +107,24 @@ def read(directory: Path) -> Contents:
     return Contents(journal.identity, position, journal.commit, state, disk, tail)
 
 
+def stored_schema_version(directory: Path) -> int:
+    """Return the schema version of the database in a Raft directory, or 0 if it is empty.
+
+    No record is decoded and nothing is written, so this is safe for a database of any version.
+
+    Raises:
+        FileNotFoundError: The directory contains no Raft log.
+        CorruptionError: The Raft log is corrupt.
+    """
+    disk = _ReadOnlyDisk(directory)
+    journal, _files = wal.load(disk)
+    entries = journal.entries(journal.base + 1, journal.last)
+    levels = [required_schema_version(command) for command, _index, _term in entries]
+    if head := snapshot_file.newest_header(disk):
+        levels.append(head.level)
+    return max(levels, default=0)
+
+
 def _replay(journal: RaftLog, state: State) -> Iterator[tuple[bytes, ApplyResult]]:
     """Apply the log entries that follow `state`, yielding each command with its result."""
     for command, index, _term in journal.entries(state.index + 1, journal.last):

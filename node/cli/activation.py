@@ -7,6 +7,7 @@ import click
 
 from lxdnode.node.cli.client import ApiError, state_directory
 from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.records.schema_version import check_stored_version
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery
 
@@ -36,6 +37,7 @@ def _reason_to_start(directory: Path) -> str:
     if not (directory / "raft").exists():
         return ""
     try:
+        check_stored_version(directory / "raft")
         contents = recovery.read(directory / "raft")
         return _pending_work(View(contents.state), contents.identity.member)
     except Exception as error:  # The daemon repairs or reports the problem.

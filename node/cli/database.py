@@ -12,6 +12,7 @@ from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.history import collect, history_options, print_history
 from lxdnode.node.errors import Invalid
 from lxdnode.node.history import queries
+from lxdnode.node.records.schema_version import check_not_too_old, check_stored_version
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery
 from lxdnode.raft.history import files as history_files
@@ -68,7 +69,14 @@ def history(directory: str | None, style: str, diff: bool, **wanted: Any) -> Non
 def _read(directory: str | None, backup: Path | None) -> Contents:
     path = backup or state_directory(directory) / "raft"
     try:
-        return recovery.read_backup(backup.read_bytes()) if backup else recovery.read(path)
+        if not backup:
+            check_stored_version(path)
+            return recovery.read(path)
+        contents = recovery.read_backup(backup.read_bytes())
+        check_not_too_old(contents.state.level, f"The backup {backup}")
+        return contents
+    except Invalid as error:
+        raise ApiError(str(error)) from error
     except (CorruptionError, OSError) as error:
         raise ApiError(f"{path}: {error}") from error
 

@@ -27,6 +27,7 @@ from lxdnode.node.http.connection import request
 from lxdnode.node.members.db import find_member, finish_join
 from lxdnode.node.members.join_request import JoinPayload, JoinResource
 from lxdnode.node.members.peers import RevocableStream, dial, dial_raft
+from lxdnode.node.records.schema_version import check_not_too_old
 from lxdnode.node.server.tls_endpoints import Endpoints
 from lxdnode.node.settings.db import advertised_address
 from lxdnode.node.state import Node
@@ -100,6 +101,7 @@ class Join:
                 accepted.cluster, accepted.epoch, accepted.number, self._dial
             )
             await self._catch_up(self._session.log)
+            check_not_too_old(self._session.log.state.level, "The cluster")
             self._resources.check_empty(
                 node.store.view(), node.member
             )  # Something may have been created in the meantime.

@@ -31,6 +31,7 @@ from lxdnode.node.exports.import_policy import privileged_settings, privileged_s
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.records.instances import INSTANCES, expand
 from lxdnode.node.records.projects import split_qualified
+from lxdnode.node.records.schema_version import check_stored_version
 from lxdnode.node.records.storage import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot, to_driver_volume
 from lxdnode.node.records.storage import Volume as Custom
 from lxdnode.node.storage import recovery_files, volume_backup_format, volumes_db
@@ -129,11 +130,12 @@ class PreviousDatabase:
 def previous_databases(directory: Path) -> Iterator[PreviousDatabase]:
     """Yield the previous databases in a state directory, newest first. This blocks while each is read and verified."""
     kept = [path for _number, path in sorted(kept_databases(directory).items(), reverse=True)]
-    is_old = any((path / STALE_MARKER).exists() for path in kept)  # Earlier versions did not number them in order.
+    is_old = any((path / STALE_MARKER).exists() for path in kept)
     for path in kept:
         try:
+            check_stored_version(path)
             contents = recovery.read(path)
-        except (OSError, CorruptionError) as error:
+        except (OSError, CorruptionError, Invalid) as error:
             logger.warning("failed to read a previous database", directory=str(path), error=str(error))
         else:
             yield PreviousDatabase(path.name, View(contents.state), contents.identity.member, is_old)

@@ -15,7 +15,6 @@ from lxdnode.node.cluster_admin import health
 from lxdnode.node.cluster_admin.bootstrap import FIRST_MEMBER_ID, first_transaction, new_cluster_id
 from lxdnode.node.machinery.local_state import exchange, log_recovery_errors, swap
 from lxdnode.node.members.members import local_report
-from lxdnode.node.records.schema_version import check_not_too_old
 from lxdnode.node.tls.keypair import KeyPair
 from lxdnode.raft import recovery
 from lxdnode.raft.node import RaftNode
@@ -105,13 +104,11 @@ class RaftSupervisor:
         Raises:
             CorruptionError: The database is corrupt.
             FileNotFoundError: The database is missing.
-            Invalid: The database is too old.
         """
         create = first and not self._store.exists()
         log = (
             self._create(self._store, own, {}) if create else RaftNode.open(self._store, self._dial, bookmark=bookmark)
         )
-        check_not_too_old(log.logged_schema_version(), f"The database in {self._store}")
         await trio.to_thread.run_sync(self._clean_up_inactive, log.identity)
         self.current = await self._started(log)
         return log

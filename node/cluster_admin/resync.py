@@ -21,6 +21,7 @@ from lxdnode.node.machinery.local_state import LocalState, StateKind
 from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.members.db import is_clustered, members
 from lxdnode.node.members.peers import dial_member, dial_raft
+from lxdnode.node.records.schema_version import check_not_too_old
 from lxdnode.node.store.tables import View
 from lxdnode.raft.fsm.state import State
 from lxdnode.raft.node import RaftNode
@@ -109,10 +110,12 @@ class Resync:
 
         Raises:
             Removed: This server was removed from the cluster. The next start does not ask again.
+            Invalid: The cluster's schema version is too old for this daemon.
         """
         logger.error("the database is damaged: resynchronizing from the other members", reason=str(cause))
         while (session := await self._fetch()) is None:  # noqa: ASYNC110 - no poll: who lies must not keep all busy
             await trio.sleep(RETRY_INTERVAL)
+        check_not_too_old(session.log.state.level, "The cluster")
         await self._sessions.replace_lost(session, DAMAGED_DIRECTORY)
         logger.warning(
             "database resynchronization complete", index=session.log.state.index, damaged_one=DAMAGED_DIRECTORY

@@ -30,8 +30,9 @@ from lxdnode.node.diagnostics import (
 )
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding, Report, Skip
-from lxdnode.node.errors import error_message, is_internal_error
+from lxdnode.node.errors import Invalid, error_message, is_internal_error
 from lxdnode.node.records.members import is_witness
+from lxdnode.node.records.schema_version import check_stored_version
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery
 from lxdnode.raft.fsm.state import State
@@ -153,8 +154,12 @@ def check_without_daemon(directory: Path, error: str) -> Report:
     state, member = State(), 0
     if (directory / "raft").exists():
         try:
+            check_stored_version(directory / "raft")
             contents = recovery.read(directory / "raft")
             state, member = contents.state, contents.identity.member
+        except Invalid as failure:
+            remedy = "Install the older lxd-node that wrote it"
+            findings.append(Finding(FindingType.DATABASE_UNREADABLE, "high", str(failure), remedy, check="daemon"))
         except (CorruptionError, OSError) as failure:
             remedy = (
                 "Install the newer lxd-node that wrote it"

@@ -1,22 +1,35 @@
 """Negotiate the cluster schema version from the versions that the members support (raft/DESIGN.md, "Versions")."""
 
+from pathlib import Path
+
 from lxdnode.node.errors import Invalid
 from lxdnode.node.records.members import MEMBERS
 from lxdnode.node.store.tables import Tx, View
-from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
-
-OLDEST_SCHEMA_VERSION = 4
-"""The oldest schema version of a database that can be read."""
+from lxdnode.raft import recovery
+from lxdnode.raft.fsm.transaction import OLDEST_SCHEMA_VERSION, SCHEMA_VERSION
+from lxdnode.raft.storage.framing import CorruptionError
 
 
 def check_not_too_old(level: int, source: str) -> None:
-    """Raise Invalid if a database is too old to upgrade. `level` is 0 if it is empty, and `source` names it."""
+    """Raise Invalid if a database is too old to be used. `level` is 0 if it is empty, and `source` names it."""
     if 0 < level < OLDEST_SCHEMA_VERSION:
         raise Invalid(
             f"{source} has schema version {level}, but this version of lxd-node needs at least "
-            f"{OLDEST_SCHEMA_VERSION}. Nothing was changed. Export the instances with the version that wrote it, and "
-            "import them into a new server"
+            f"{OLDEST_SCHEMA_VERSION}. Nothing was changed. Export the instances and volumes with the older lxd-node, "
+            "and import them into a server that starts with an empty state directory"
         )
+
+
+def check_stored_version(path: Path) -> None:
+    """Raise Invalid if the database in the Raft directory `path` is too old to be used. This blocks, and only reads.
+
+    A missing or damaged database passes, because the caller finds that out when it opens the database.
+    """
+    try:
+        level = recovery.stored_schema_version(path)
+    except (CorruptionError, OSError):
+        return
+    check_not_too_old(level, f"The database in {path}")
 
 
 def common_schema_version(view: View) -> int:

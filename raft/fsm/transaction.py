@@ -9,9 +9,13 @@ import msgspec
 # "Transactions").
 TRANSACTION_LIMIT = 512 * 1024
 
+# Lowest schema version of a database that this daemon opens. Until release 0.1.0, raise it whenever a stored format
+# changes, whether in the database or elsewhere in the state directory.
+OLDEST_SCHEMA_VERSION = 8
+
 # Highest schema version that this daemon supports. Transactions, entries and snapshots record the version they require
-# (raft/DESIGN.md, "Versions"). Version 7 is that of release 0.1.0.
-SCHEMA_VERSION = 7
+# (raft/DESIGN.md, "Versions").
+SCHEMA_VERSION = OLDEST_SCHEMA_VERSION
 
 
 class Expect(msgspec.Struct, frozen=True, tag="document", tag_field="kind"):

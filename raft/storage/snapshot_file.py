@@ -14,7 +14,7 @@ from lxdnode.raft.fsm.dedup import ResultRow, ResultTable
 from lxdnode.raft.fsm.state import Group, RawRecord, State
 from lxdnode.raft.fsm.transaction import SCHEMA_VERSION, Members
 from lxdnode.raft.storage.disk import Disk, discard, read_required
-from lxdnode.raft.storage.framing import CorruptionError, NewerFormat, frame, payloads
+from lxdnode.raft.storage.framing import CorruptionError, NewerFormat, frame, payload_at, payloads
 from lxdnode.raft.storage.io_worker import Worker
 from lxdnode.raft.storage.log import FORMAT, Identity, RaftLog
 from lxdnode.raft.storage.wal import FIRST_INDEX
@@ -23,6 +23,7 @@ SLICE = 500  # Records or transaction results per frame.
 TEMP_NAME = "snapshot.new"
 RECEIVED_NAME = "snapshot.part"
 _PREFIX = "snapshot-"
+_MAX_HEADER_SIZE = 64 * 1024  # Bytes. The header grows only with the list of member IDs.
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True):
@@ -88,6 +89,13 @@ def load(disk: Disk, journal: RaftLog) -> tuple[str, SnapshotHeader, State] | No
             "match the Raft log"
         )
     return name, head, state
+
+
+def newest_header(disk: Disk) -> SnapshotHeader | None:
+    """Read only the header of the newest snapshot. Return None if there is no snapshot, or its header is damaged."""
+    name = newest(disk)
+    payload = payload_at(disk.read(name, 0, _MAX_HEADER_SIZE), 0) if name else None
+    return _decoder.decode(payload).head if payload else None
 
 
 def remove_others(disk: Disk, kept: str) -> None:

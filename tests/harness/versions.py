@@ -33,7 +33,7 @@ def next_release(target: Path) -> Path:
     patch_release(target)
     _edit(
         target / "raft/fsm/transaction.py",
-        f"\nSCHEMA_VERSION = {SCHEMA_VERSION}\n",
+        "\nSCHEMA_VERSION = OLDEST_SCHEMA_VERSION\n",
         f"\nSCHEMA_VERSION = {NEXT_LEVEL}\n",
     )
     _edit(
@@ -46,6 +46,17 @@ def next_release(target: Path) -> Path:
         "    tx.put(PROFILES, id, profile)\n    return id\n",
         "    tx.put(PROFILES, id, profile)\n    tx.put(FUTURES, id, profile)\n    return id\n\n\n"
         'FUTURES = type(PROFILES)("futures", Profile)\n',
+    )
+    return target
+
+
+def incompatible_release(target: Path) -> Path:
+    """Copy the current source into `target` with a higher oldest schema version, so that it refuses our databases."""
+    patch_release(target)
+    _edit(
+        target / "raft/fsm/transaction.py",
+        f"\nOLDEST_SCHEMA_VERSION = {SCHEMA_VERSION}\n",
+        f"\nOLDEST_SCHEMA_VERSION = {NEXT_LEVEL}\n",
     )
     return target
 

@@ -44,6 +44,19 @@ async def test_store_can_be_read_while_in_use(tmp_path: Path) -> None:
         nursery.cancel_scope.cancel()
 
 
+async def test_stored_schema_version_is_the_highest_in_the_log_or_the_snapshot(tmp_path: Path) -> None:
+    async with trio.open_nursery() as nursery:
+        log = await filled(tmp_path / "raft", nursery, 1)
+        before = log.state.level
+        assert recovery.stored_schema_version(tmp_path / "raft") == before
+        await log.commit(transaction(log.state, 1, level=before + 1))
+        nursery.cancel_scope.cancel()
+    assert recovery.stored_schema_version(tmp_path / "raft") == before + 1
+    contents = recovery.read(tmp_path / "raft")
+    recovery.start_new_epoch(tmp_path / "new", contents, 2, put(contents.state, "renewed", b"yes"))
+    assert recovery.stored_schema_version(tmp_path / "new") == before + 1, "a new epoch has only a snapshot"
+
+
 async def test_truncated_or_corrupt_backup_is_rejected(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         log = await filled(tmp_path / "raft", nursery, 5)
