@@ -44,7 +44,7 @@ from lxdnode.node.projects import restrictions
 from lxdnode.node.records.instances import INSTANCES, expand
 from lxdnode.node.records.members import STANDALONE
 from lxdnode.node.records.projects import IMAGES_FEATURE, VOLUMES_FEATURE, get_project, with_project
-from lxdnode.node.records.storage import POOLS, VOLUMES, Pool, to_driver_volume, volume_prefix
+from lxdnode.node.records.storage import POOLS, VOLUMES, Pool, to_driver_volume
 from lxdnode.node.records.storage import Volume as Record
 from lxdnode.node.storage import backup_db, snapshots_db, volumes_db
 from lxdnode.node.storage.volume_copies import CopySource, CopyTarget
@@ -260,7 +260,6 @@ def _new_record(body: VolumesPost, project: str, member: int) -> Record:
         description=body.description,
         config=body.config,
         project=project,
-        prefix=volume_prefix(project),
         content_type=volumes_db.check_content_type(body.content_type),
     )
 
@@ -435,7 +434,7 @@ async def _move_to_member(request: ApiRequest, view: View, id: str, member: int,
     view.get_by_name(POOLS, body.pool or pool)
     request.node.store.dry_run(lambda tx: volumes_db.mark_deleting(tx, tx.get_by_name(POOLS, pool), id))
     project = request.project_for(VOLUMES_FEATURE, destination)
-    new = msgspec.structs.replace(old, name=body.name or old.name, project=project, prefix=volume_prefix(project))
+    new = msgspec.structs.replace(old, name=body.name or old.name, project=project)
     volumes_db.check_new("custom", new.name)
     revision = view.revision(VOLUMES, id, view.get_by_name(POOLS, pool)[0])
     target = CopyTarget(body.pool or pool, new, request.caller.author, replaces=id, replaced_revision=revision)

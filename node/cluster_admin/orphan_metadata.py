@@ -4,7 +4,7 @@ This module only reads. Once one previous database is marked as stale, all count
 recoveries and restores.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import lru_cache
@@ -32,7 +32,7 @@ from lxdnode.node.instances import snapshot_db
 from lxdnode.node.records.instances import INSTANCES, expand
 from lxdnode.node.records.projects import split_qualified
 from lxdnode.node.records.schema_version import check_stored_version
-from lxdnode.node.records.storage import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot, to_driver_volume
+from lxdnode.node.records.storage import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot, to_driver_volume, volume_prefix
 from lxdnode.node.records.storage import Volume as Custom
 from lxdnode.node.storage import recovery_files, volume_backup_format, volumes_db
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
@@ -147,7 +147,6 @@ def recover_metadata(
     path: Path,
     known: Sequence[PreviousDatabase],
     host: Range | None,
-    projects: Collection[str] = (DEFAULT_PROJECT,),
     description: bytes = b"",
 ) -> OrphanMetadata:
     """Recover an orphaned volume's metadata from the first database that has it, or else from the pool.
@@ -156,11 +155,11 @@ def recover_metadata(
 
     Args:
         path: Where the volume is mounted.
-        projects: The existing projects. A custom volume that has none of their prefixes goes to the default project.
         description: The description that the pool's driver has stored with the volume, if any.
 
     Raises:
-        DriverError: A container volume has no valid rootfs, or nothing describes a volume snapshot.
+        DriverError: A container volume has no valid rootfs, a custom volume is not named PROJECT_NAME, or nothing
+            describes a volume snapshot.
     """
     for store in known:
         if record := store.find(pool, volume):
@@ -176,12 +175,15 @@ def recover_metadata(
             "delete it with lxd-node forget"
         )
     if volume.kind is Kind.CUSTOM:
+        project, _, name = volume.name.partition("_")
+        if not (project and name):
+            raise DriverError(
+                "its name in the pool must have the form PROJECT_NAME: rename it there to "
+                f"{volume_prefix(DEFAULT_PROJECT)}{volume.name}, then adopt this volume"
+            )
         shifted = _detect_disk_idmap(path, host)
         config = dict.fromkeys(IDMAP_KEYS, shifted) if idmap.decode(shifted) else {}
-        project, _, name = volume.name.partition("_")
-        if not name or project not in projects:  # Volumes from the first release have no prefix.
-            project, name = DEFAULT_PROJECT, volume.name
-        custom = Custom(name=name, member=0, config=config, prefix=volume.name.removesuffix(name), project=project)
+        custom = Custom(name=name, member=0, config=config, project=project)
         return OrphanMetadata(custom, "without configuration")
     guessed = _infer_instance(volume.name, path, host)
     # The default profile may be stale too, with privileges that were since removed.
@@ -214,14 +216,14 @@ def _read_recovery_file(volume: Volume, path: Path, description: bytes) -> Orpha
         record = described.volume_snapshots[0].to_snapshot()
         source = f"{owner.name}/{record.name}, as described in the pool"
         return OrphanMetadata(record, source, volume=owner.name, project=owner.project)
-    if volume.kind is not Kind.CUSTOM or not volume.name.endswith(owner.name):
+    # A record with another project or name would point to other data than this volume.
+    if volume.kind is not Kind.CUSTOM or volume.name != volume_prefix(owner.project) + owner.name:
         return None
     custom = Custom(
         name=owner.name,
         member=0,
         description=owner.description,
         config=owner.config,
-        prefix=volume.name.removesuffix(owner.name),
         content_type=owner.content_type,
         project=owner.project,
     )

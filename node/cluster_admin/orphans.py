@@ -40,7 +40,7 @@ from lxdnode.node.members.db import name_of
 from lxdnode.node.records.failover import DIVERGED, Divergence, VolumeRef
 from lxdnode.node.records.instance_keys import FAILOVER
 from lxdnode.node.records.instances import INSTANCES, KIND, Devices, apply_profiles, find_qualified
-from lxdnode.node.records.projects import find_project, project_names, split_qualified
+from lxdnode.node.records.projects import find_project, split_qualified
 from lxdnode.node.records.storage import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot
 from lxdnode.node.records.storage import Volume as Custom
 from lxdnode.node.records.trash import TRASH
@@ -234,7 +234,7 @@ class Orphans:
             if volumes
             else []
         )
-        host, projects = self._instances.runner.range, project_names(self._node.store.view())
+        host = self._instances.runner.range
         results, metadata = dict[_Orphan, OrphanResult](), dict[_Orphan, OrphanMetadata]()
         descriptions = dict[str, dict[Volume, bytes]]()
         for orphan in volumes:  # Read everything first: adopting an instance leads to a new `backup.yaml`.
@@ -250,7 +250,7 @@ class Orphans:
                         await stack.enter_async_context(driver.mounted(instance))  # For its `backup.yaml`.
                     path = await stack.enter_async_context(driver.mounted(orphan.volume))
                     metadata[orphan] = await trio.to_thread.run_sync(
-                        orphan_metadata.recover_metadata, orphan.pool, orphan.volume, path, stores, host, projects, text
+                        orphan_metadata.recover_metadata, orphan.pool, orphan.volume, path, stores, host, text
                     )
                     if orphan.volume.kind not in _CUSTOM and is_vm_volume(path):
                         metadata[orphan] = replace(metadata.pop(orphan), disk_size=await current_size(path))

@@ -149,8 +149,8 @@ def _until(record: Divergence) -> float:
 def custom_name(volume: VolumeRef, divergence: Divergence) -> str:
     """Return the name that a custom volume gets when its diverged data is opened."""
     saved = divergence.custom.get(volume.id)
-    prefix = saved.prefix if saved else volume_prefix(split_qualified(divergence.name)[0])
-    return stored(volume, divergence).name.removeprefix(prefix)
+    project = saved.project if saved else split_qualified(divergence.name)[0]
+    return stored(volume, divergence).name.removeprefix(volume_prefix(project))
 
 
 def unavailable(view: View, entry: Entry, members: Members) -> str:

@@ -25,8 +25,7 @@ from lxdnode.node.records.images import Image
 from lxdnode.node.records.instances import Config, Devices
 from lxdnode.node.records.offsite_backups import Backup, Kind, Series, listings, position_in_group, stored_id
 from lxdnode.node.records.profiles import Profile
-from lxdnode.node.records.storage import Volume, volume_prefix
-from lxdnode.node.store.tables import DEFAULT_PROJECT
+from lxdnode.node.records.storage import Volume
 
 FILE = "manifest.json"
 INSTANCE_TREE = "instance"
@@ -167,7 +166,7 @@ class Manifest(msgspec.Struct):
         for disk in filter(attaches_volume, devices):
             pool, name = _place(disk)
             content_type: ContentType = "filesystem" if disk.get("path") else "block"
-            record = Volume(name=name, member=0, prefix=volume_prefix(DEFAULT_PROJECT), content_type=content_type)
+            record = Volume(name=name, member=0, content_type=content_type)
             missing.setdefault((pool, name), SavedVolume("", "", pool, record))
         saved = {(one.pool, one.record.name) for one in self.volumes}
         return [volume for place, volume in missing.items() if place not in saved]

@@ -27,7 +27,7 @@ from lxdnode.node.projects import limits
 from lxdnode.node.records.instances import INSTANCES, Expanded, apply_profiles, expand
 from lxdnode.node.records.profiles import PROFILES
 from lxdnode.node.records.projects import PROFILES_FEATURE, VOLUMES_FEATURE, effective_project
-from lxdnode.node.records.storage import POOLS, Volume, volume_prefix
+from lxdnode.node.records.storage import POOLS, Volume
 from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.store.tables import View
 
@@ -487,9 +487,7 @@ def _start_order(saved: SavedInstance) -> tuple[int, str]:
 def _volume_record(view: View, saved: Volume, pool: str, project: str, name: str) -> Volume:
     """Return the record of a restored volume, with the keys that its new pool supports."""
     config = keys.known_volume_keys(saved.keys_of(view.get_by_name(POOLS, pool)[1].driver), saved.config)
-    if saved.is_mapped:  # Volumes from earlier versions are ID-mapped without the key.
-        config.setdefault(keys.SHIFTED, "true")
-    return msgspec.structs.replace(saved, name=name, project=project, prefix=volume_prefix(project), config=config)
+    return msgspec.structs.replace(saved, name=name, project=project, config=config)
 
 
 def _without_missing_profiles(view: View, spec: InstanceSpec, saved: SavedInstance) -> InstanceSpec:

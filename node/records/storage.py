@@ -39,7 +39,6 @@ class Volume(Record, frozen=True):
         member: ID of the cluster member that holds the volume.
         incarnation: Incarnation of the daemon that is creating a pending volume, so that a later one can detect an
             abandoned creation.
-        prefix: Prefix of the on-host name. Empty for a custom volume that was adopted under a name without one.
         project: Image volumes are shared by all projects, and recorded in the default one.
         reserved_by: The server key, such as `storage.images_volume`, that makes the daemon use the volume, or "".
         created_at: Unix timestamp, or 0 if it is unknown.
@@ -52,7 +51,6 @@ class Volume(Record, frozen=True):
     config: dict[str, str] = {}
     phase: VolumePhase = "created"
     incarnation: int = 0
-    prefix: str = ""
     content_type: ContentType = "filesystem"
     project: str = DEFAULT_PROJECT
     reserved_by: str = ""
@@ -77,12 +75,8 @@ class Volume(Record, frozen=True):
 
     @property
     def is_mapped(self) -> bool:
-        """Whether the volume uses an ID-mapped mount, so that containers with different ID maps can share it.
-
-        This is the default for a volume without a prefix.
-        """
-        is_default = not self.prefix and not is_true(self.config.get(keys.UNMAPPED))
-        return is_true(self.config.get(keys.SHIFTED, "true" if is_default else ""))
+        """Whether the volume uses an ID-mapped mount, so that containers with different ID maps can share it."""
+        return is_true(self.config.get(keys.SHIFTED, ""))
 
 
 class VolumeSnapshot(Record, frozen=True):
@@ -173,14 +167,18 @@ def volume_backup_path(state: Path, id: str) -> Path:
 
 
 def volume_prefix(project: str) -> str:
-    """Return the prefix of the on-host names of a project's new custom volumes. It is LXD's, and scripts rely on it."""
+    """Return the prefix of the on-host names of a project's custom volumes. It is LXD's, and scripts rely on it."""
     return f"{project}_"
 
 
 def to_driver_volume(volume: Volume) -> HostVolume:
     """Convert a volume record to the storage drivers' volume type."""
     is_snapshot = volume.kind == "container" and "/" in volume.name
-    name = qualify(volume.project, volume.name) if volume.kind == "container" else volume.prefix + volume.name
+    name = volume.name
+    if volume.kind == "container":
+        name = qualify(volume.project, name)
+    elif volume.kind == "custom":
+        name = volume_prefix(volume.project) + name
     return HostVolume(Kind.SNAPSHOT if is_snapshot else Kind(volume.kind), name, volume.config, volume.content_type)
 
 

@@ -8,11 +8,11 @@ API requests cannot look up a volume by a reserved name.
 import msgspec
 
 from lxdnode.drivers.storage import registry
-from lxdnode.node.errors import AlreadyExists, NodeError
+from lxdnode.node.errors import AlreadyExists
 from lxdnode.node.projects import trash
 from lxdnode.node.records.members import MEMBERS
-from lxdnode.node.records.storage import VOLUMES, Pool, Volume, name_index
-from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Tx, View, names_group
+from lxdnode.node.records.storage import VOLUMES, Pool, Volume, name_index, to_driver_volume
+from lxdnode.node.store.tables import NAMES, Tx, View, names_group
 
 _RESERVED_NAME_BY_ID = "waiting-volume"
 """Name index from a volume's ID to the new name that is reserved for it."""
@@ -23,26 +23,16 @@ def register(tx: Tx, pool: tuple[str, Pool], id: str, volume: Volume, conflict_m
 
     Raises:
         AlreadyExists: The name is in use. The message is `conflict_message`.
-        NodeError: The volume would have the same path as another one, as with NAME in project PROJECT and a
-            `PROJECT_NAME` from an earlier version.
     """
     pool_id, record = pool
     is_shared = volume.kind == "custom" and registry.find(record.driver).is_shared
     members = {volume.member, *(map(int, tx.raw_records(MEMBERS.name, "")) if is_shared else ())}
-    path = volume.prefix + volume.name
-    if trash.is_stored_name(tx, path):
+    if trash.is_stored_name(tx, to_driver_volume(volume).name):
         raise AlreadyExists(conflict_message)
-    project, alike = (DEFAULT_PROJECT, path) if volume.prefix else volume.name.partition("_")[::2]
     for member in sorted(members):
         kind = name_index(pool_id, msgspec.structs.replace(volume, member=member))
         if tx.find(kind, volume.name, volume.project) is not None:
             raise AlreadyExists(conflict_message)
-        existing = tx.find(kind, alike, project)
-        other = tx.get(VOLUMES, existing, pool_id) if existing and existing != id else None
-        if other and other.prefix + alike == path:
-            raise NodeError(
-                f'Volume "{volume.name}" would use the same path as existing volume "{alike}". Choose another name'
-            )
     tx.register_name(name_index(pool_id, volume), volume.name, id, project=volume.project)
 
 
@@ -51,7 +41,6 @@ def reserve(tx: Tx, pool: tuple[str, Pool], id: str, renamed: Volume) -> None:
 
     Raises:
         AlreadyExists: The name is in use.
-        NodeError: The name would give the volume the same path as another one.
     """
     release(tx, pool[0], id)
     register(tx, pool, id, renamed, "Volume by that name already exists")
@@ -66,11 +55,9 @@ def release(tx: Tx, pool_id: str, id: str) -> None:
 
 
 def is_reserved(view: View, name: str) -> bool:
-    """Return whether an on-host volume name, with or without its prefix, is reserved for a rename."""
-    return any(
-        reservation.id in (name, name.partition("_")[2])
-        for _id, reservation in view.all(NAMES, names_group(_RESERVED_NAME_BY_ID))
-    )
+    """Return whether the volume name in the on-host name PROJECT_NAME is reserved for a rename."""
+    reservations = view.all(NAMES, names_group(_RESERVED_NAME_BY_ID))
+    return any(reservation.id == name.partition("_")[2] for _id, reservation in reservations)
 
 
 def volumes_with_reservations(view: View) -> set[str]:

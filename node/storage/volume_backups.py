@@ -35,7 +35,6 @@ from lxdnode.node.records.storage import (
     to_driver_snapshot,
     to_driver_volume,
     volume_backup_path,
-    volume_prefix,
 )
 from lxdnode.node.state import Node
 from lxdnode.node.storage import backup_db, snapshots_db, volume_backup_format, volumes_db
@@ -215,7 +214,6 @@ class VolumeBackups:
             description=saved.description,
             config=saved.config,
             project=project,
-            prefix=volume_prefix(project),
             content_type=saved.content_type,
         )
         driver = volume.keys_of(self._node.store.view().get_by_name(POOLS, pool)[1].driver)

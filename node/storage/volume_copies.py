@@ -27,7 +27,6 @@ from lxdnode.node.records.storage import (
     VolumeSnapshot,
     to_driver_snapshot,
     to_driver_volume,
-    volume_prefix,
 )
 from lxdnode.node.state import Node
 from lxdnode.node.storage import snapshots_db, transfer, volumes_db
@@ -172,8 +171,7 @@ class VolumeCopies:
             if old.name != old_name:
                 raise Superseded(f"Volume '{old_name}' has just been renamed to '{old.name}'. Repeat the command")
             volumes_db.check_movable(self._node.store.view(), origin.pool, old, pool, project)
-            prefix = old.prefix if project == old.project else volume_prefix(project)
-            new = msgspec.structs.replace(old, name=name, project=project, prefix=prefix)
+            new = msgspec.structs.replace(old, name=name, project=project)
 
             def hand_over(tx: Tx) -> None:
                 # The lock is not enough in a shared pool: a member that cannot reach this one takes the volume anyway.
@@ -196,8 +194,6 @@ class VolumeCopies:
         requested = target.volume.config
         wanted = {key: value for key, value in requested.items() if key in known or config.get(key) != value}
         full_config = without_empty(snapshots_db.with_idmap_keys(known | wanted, config))
-        if origin.is_mapped and target.volume.prefix:  # Volumes from earlier versions are ID-mapped without the key.
-            full_config.setdefault(keys.SHIFTED, "true")
         volumes_db.check_not_shrunk(origin, full_config)
         volume = msgspec.structs.replace(
             target.volume,

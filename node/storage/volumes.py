@@ -34,7 +34,6 @@ from lxdnode.node.records.storage import (
     name_index,
     to_driver_volume,
     volume_backup_path,
-    volume_prefix,
 )
 from lxdnode.node.records.trash import Entry
 from lxdnode.node.state import Node
@@ -367,7 +366,6 @@ class Volumes:
             contents.volume,
             name=name or entry.name,
             project=project,
-            prefix=contents.volume.prefix and volume_prefix(project),
             member=self._node.member,
             incarnation=self._incarnation(),
         )

@@ -106,6 +106,28 @@ def test_adopt_guesses_config_without_old_database_record(alone: Daemon, tmp_pat
     assert alone.lxc("exec", "moved", "--", "cat", "/root/data").stdout == b"precious\n"
 
 
+def test_custom_volume_is_adopted_only_under_the_name_that_it_has_in_the_pool(alone: Daemon) -> None:
+    """A record for any other name would point to other data, which a deletion of the volume would then destroy."""
+    custom = alone.directory / "storage-pools/default/custom"
+    for name in ("plain", "lost_data", "default_with_underscore"):
+        (custom / name).mkdir(parents=True)
+        (custom / name / "file").write_text(name)
+    done = alone.command("adopt", "--yes", check=False)
+    output = (done.stdout + done.stderr).decode()
+    assert "rename it there to default_plain" in output
+    assert "lxc project create lost" in output
+    volumes = "/1.0/storage-pools/default/volumes/custom"
+    assert alone.get(volumes) == [f"{volumes}/with_underscore"]
+
+    alone.post(volumes, {"name": "plain"})
+    alone.delete(f"{volumes}/plain")
+    assert "default/custom/plain" in out(alone, "adopt", "--dry-run")
+    (custom / "plain").rename(custom / "default_renamed")
+    out(alone, "adopt", "--yes", "default/custom/default_renamed")
+    assert alone.get(f"{volumes}/renamed")
+    assert (custom / "default_renamed/file").read_text() == "plain"
+
+
 def test_forget_deletes_only_named_stopped_orphans(alone: Daemon, tmp_path: Path) -> None:
     make(alone, "new")
     alone.post("/1.0/containers/new/snapshots", {"name": "old"})

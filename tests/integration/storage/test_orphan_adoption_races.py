@@ -52,12 +52,12 @@ def test_volume_being_renamed_is_not_adopted(slowed: Daemon) -> None:
 
 
 def test_concurrent_forget_does_not_delete_adopted_volume(slowed: Daemon) -> None:
-    pool, names = slowed.directory / "storage-pools", ["default/custom/large", "default/custom/wanted"]
+    pool, names = slowed.directory / "storage-pools", ["default/custom/default_large", "default/custom/default_wanted"]
     for name in names:
         (pool / name).mkdir(parents=True)
     with (
         ThreadPoolExecutor() as threads,
-        _paused_request(slowed, "large", "/internal/unknown/forget", {"names": names}),
+        _paused_request(slowed, "default_large", "/internal/unknown/forget", {"names": names}),
     ):
         adopted = threads.submit(slowed.post, "/internal/unknown/adopt", {"names": names[1:]})
         wait([adopted], 1)

@@ -30,7 +30,7 @@ HOST = Range(1000000, 10 * MIN_RANGE_SIZE)
 def test_custom_volume_idmap_is_inferred_from_owner(tmp_path: Path, owner: int, shifted: idmap.IdMap) -> None:
     """Otherwise the files would be shifted a second time when the volume is attached."""
     os.chown(tmp_path, owner, owner)
-    was = orphan_metadata.recover_metadata("p", Volume(Kind.CUSTOM, "data"), tmp_path, [], HOST).record
+    was = orphan_metadata.recover_metadata("p", Volume(Kind.CUSTOM, "default_data"), tmp_path, [], HOST).record
     assert isinstance(was, Custom)
     assert was.config == (dict.fromkeys(IDMAP_KEYS, idmap.encode(shifted)) if shifted else {})
 

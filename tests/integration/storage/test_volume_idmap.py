@@ -136,23 +136,6 @@ def test_only_one_of_two_concurrent_idmaps_gets_volume(server: Daemon, launch: L
 
 
 @pytest.mark.release
-def test_legacy_volume_keeps_its_path_and_is_shared(server: Daemon, launch: Launch) -> None:
-    directory = server.directory / "storage-pools/default/custom"
-    (directory / "early").mkdir(parents=True)
-    server.command("adopt", "--yes")
-    file, disk = _use(server, launch, "early")
-    assert (file.parent.name, file.stat().st_uid) == ("early", 1000)
-    assert run(server, launch("other", OTHER, data=disk), "stat -c %u /srv/f") == "1000\n"
-    server.lxc("delete", "--force", "one", "other")
-    server.lxc("storage", "volume", "copy", "default/early", "default/later")
-    assert server.get(f"{USUAL}/later")["config"]["security.shifted"] == "true"
-    server.post(f"{USUAL}/early", {"name": "default_taken"})
-    with pytest.raises(ApiError, match='Volume "taken" would use the same path as existing volume "default_taken"'):
-        server.post(USUAL, {"name": "taken"})
-    assert (directory / "default_taken/f").exists()
-
-
-@pytest.mark.release
 def test_volume_is_not_shifted_during_copy(server: Daemon, launch: Launch, files: Path) -> None:
     server.lxc("stop", "--force", launch("other", OTHER))
     launch("one")

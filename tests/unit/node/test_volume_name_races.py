@@ -96,7 +96,7 @@ class SharedPoolCluster:
 
     async def make(self, member: Volumes, name: str) -> str:
         """Create a volume with data and return its ID."""
-        await member.create("p", Volume(name=name, member=0, prefix="default_"), "test")
+        await member.create("p", Volume(name=name, member=0), "test")
         self.images["default_" + name] = f"data of {name}"
         return volumes_db.ids_by_member(member._node.store.view(), "id", "default", name)[member._node.member]
 
@@ -287,7 +287,7 @@ async def test_move_fails_if_another_member_took_the_volume_meanwhile(
     id = await place.make(place.one, "a")
     copies = VolumeCopies(place.one._node, place.one._pools, place.one)
     revision = place.one._node.store.view().revision(VOLUMES, id, "id")
-    new = Volume(name="b", member=0, prefix="default_")
+    new = Volume(name="b", member=0)
     with pytest.raises(NodeError, match="(?i)repeat the"):
         if to_member:
             await copies.copy(CopySource(id), CopyTarget("p", new, "test", replaces=id, replaced_revision=revision))
