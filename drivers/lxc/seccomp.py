@@ -55,7 +55,7 @@ def policy(config: Mapping[str, str], architecture: str) -> str:
         DriverError: A requested restriction would not be enforced.
     """
     try:
-        validate(config)  # A profile change, or an earlier release, may have stored a contradiction.
+        validate(config)  # A profile change may have stored a contradiction.
     except InvalidKey as error:
         raise DriverError(f"Cannot build the seccomp policy: {error}") from None
     if config.get("raw.seccomp"):

@@ -358,7 +358,7 @@ def _validity_period(der: bytes) -> tuple[datetime.datetime, datetime.datetime] 
     try:
         certificate = x509.load_der_x509_certificate(der)
         return certificate.not_valid_before_utc, certificate.not_valid_after_utc
-    except (ValueError, x509.InvalidVersion):  # An older version may have accepted this certificate.
+    except (ValueError, x509.InvalidVersion):  # OpenSSL accepts some certificates that this parser rejects.
         return None
 
 

@@ -105,7 +105,7 @@ def _diverged_data(context: Context) -> Iterator[Finding]:
 
 
 def unrecorded_diverged_data(orphans: Iterable[Located]) -> list[Finding]:
-    """Return one finding for each failover among the orphans, as left by a version before 0.1.0 or by a recovery."""
+    """Return one finding for each failover among the orphans, as left by a recovery or restore of the database."""
     groups = defaultdict[str, list[str]](list)
     for pool, volume in orphans:
         if suffix := copies.suffix_of(volume.name):

@@ -136,14 +136,10 @@ def describe(view: View, entry: Entry, members: Members) -> DataCopy:
         project=entry.project,
         location=name_of(view, entry.member),
         since=to_datetime(record.since) if record.since else None,
-        until=to_datetime(_until(record)),
+        until=to_datetime(record.until),
         volumes=[custom_name(one, record) for one in record.volumes if one.kind is Kind.CUSTOM],
         problem=unavailable(view, entry, members),
     )
-
-
-def _until(record: Divergence) -> float:
-    return record.until or db.time_of_suffix(record.suffix)
 
 
 def custom_name(volume: VolumeRef, divergence: Divergence) -> str:
@@ -315,10 +311,7 @@ def record_kept(
     record = pending(tx, member, key)
     tx.delete(DIVERGENCES, key, group)
     if volumes:
-        project = record.project or project_id(tx, split_qualified(record.name)[0]) or ""
-        kept = msgspec.structs.replace(
-            record, volumes=tuple(volumes), project=project, until=_until(record), backups={}, copies={}
-        )
+        kept = msgspec.structs.replace(record, volumes=tuple(volumes), backups={}, copies={})
         tx.put(DIVERGED, key, msgspec.structs.replace(kept, transfer="partial") if is_compared else kept, group)
     if replica and tx.get(REPLICAS, group, record.container) is None:
         is_wanted = db.is_wanted_as_standby(tx, record.container, member)

@@ -1,6 +1,5 @@
 """Queries and transaction functions for replicas and for the failover of an instance."""
 
-import calendar
 import time
 import uuid
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -210,11 +209,6 @@ def _name_conflict(view: View, instance: Expanded, member: int) -> str:
 def diverged_suffix(at: float) -> str:
     """Return what is appended to the names of the volumes that were left behind at a Unix time."""
     return MARKER + time.strftime(_TIME_FORMAT, time.gmtime(at))
-
-
-def time_of_suffix(suffix: str) -> float:
-    """Return the Unix time from which `diverged_suffix` has made a suffix."""
-    return calendar.timegm(time.strptime(suffix, MARKER + _TIME_FORMAT))
 
 
 def diverged_name(kind: Kind, name: str, id: str, suffix: str) -> str:

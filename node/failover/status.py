@@ -1,6 +1,5 @@
 """Describe how well an instance is protected, for the API, the metrics and the diagnostic checks."""
 
-import re
 import time
 from collections.abc import Iterable, Iterator
 from datetime import datetime
@@ -90,8 +89,7 @@ class FailoverStatus(msgspec.Struct):
 
 def interval(group: Iterable[Expanded]) -> int:
     """Return the seconds between the replications of a group: the shortest interval of its instances."""
-    values = (one.config.get(FAILOVER_INTERVAL, "") for one in group)  # Anything, if imported before the key existed.
-    return min(int(value) if re.fullmatch("[0-9]{1,9}", value) else DEFAULT_FAILOVER_INTERVAL for value in values)
+    return min(int(instance.config.get(FAILOVER_INTERVAL) or DEFAULT_FAILOVER_INTERVAL) for instance in group)
 
 
 def requested(view: View, member: int | None = None) -> Iterator[Expanded]:

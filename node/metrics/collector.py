@@ -3,7 +3,6 @@
 import math
 from collections import Counter, defaultdict
 from collections.abc import Set
-from contextlib import suppress
 
 import psutil
 import structlog
@@ -232,11 +231,8 @@ class Metrics:
 
 def _add_certificates(samples: Samples, certificates: list[tuple[str, str, str]]) -> None:
     for kind, fingerprint, text in certificates:
-        with suppress(ValueError, x509.InvalidVersion):  # An older version may have accepted this certificate.
-            expiry = x509.load_pem_x509_certificate(text.encode()).not_valid_after_utc.timestamp()
-            samples.add(
-                "lxd_node_certificate_expiry_timestamp_seconds", expiry, kind, fingerprint[:_FINGERPRINT_DIGITS]
-            )
+        expiry = x509.load_pem_x509_certificate(text.encode()).not_valid_after_utc.timestamp()
+        samples.add("lxd_node_certificate_expiry_timestamp_seconds", expiry, kind, fingerprint[:_FINGERPRINT_DIGITS])
 
 
 def _add_trash(samples: Samples, view: View, member: int) -> None:

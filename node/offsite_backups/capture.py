@@ -32,7 +32,7 @@ from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes.volume_layout import layout_of, root_volume
 from lxdnode.node.machinery.locks import Action, Effect
 from lxdnode.node.offsite_backups.coverage import Subject
-from lxdnode.node.offsite_backups.manifest import GROUP_VERSION, INSTANCE_TREE, Manifest, SavedInstance, SavedVolume
+from lxdnode.node.offsite_backups.manifest import INSTANCE_TREE, Manifest, SavedInstance, SavedVolume
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.records.instances import INSTANCES, Expanded, check_created, expand
 from lxdnode.node.records.offsite_backups import SCHEDULE
@@ -238,7 +238,6 @@ class Capturer:
         )
         if subject.group:
             saved.others = [_saved_instance(view, one, f"{INSTANCE_TREE}-{one.name}") for one in instances[1:]]
-            saved.version = GROUP_VERSION
         return saved
 
     def _saved_volumes(self, view: View, ids: Sequence[str]) -> list[SavedVolume]:

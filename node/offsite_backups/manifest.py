@@ -34,8 +34,8 @@ FILES_PART = "files"
 MANIFEST_PART = "manifest"
 PARTIAL_PART = "partial"
 """Marks the first rounds of a disk's backup, which no restore needs."""
-GROUP_VERSION = 2
-"""The version of a manifest with several instances, of which an earlier daemon would restore only one."""
+MANIFEST_VERSION = 2
+"""The format of the manifests that this daemon writes, and the newest that it reads."""
 
 
 class SavedInstance(msgspec.Struct):
@@ -137,7 +137,7 @@ class Manifest(msgspec.Struct):
     sequence: int = 0
     left_out: list[SavedVolume] = []
     others: list[SavedInstance] = []
-    version: int = 1
+    version: int = MANIFEST_VERSION
 
     @property
     def instances(self) -> list[SavedInstance]:
@@ -250,7 +250,7 @@ class SavedBackup:
         """
         text = await repository.read(tags(id, MANIFEST_PART), f"/{FILE}")
         with suppress(msgspec.DecodeError):
-            if (manifest := msgspec.json.decode(text, type=Manifest)).version <= GROUP_VERSION:
+            if (manifest := msgspec.json.decode(text, type=Manifest)).version <= MANIFEST_VERSION:
                 if others := manifest.instances:
                     manifest.instance = others.pop(position_in_group(id))
                     manifest.others = others

@@ -1,6 +1,5 @@
 """Keep the forwards and load balancers of a project's overlays within the addresses that it has been granted."""
 
-from contextlib import suppress
 from ipaddress import ip_address
 
 from lxdnode.drivers.config import split_list
@@ -13,11 +12,8 @@ from lxdnode.node.store.tables import Tx
 
 
 def _is_granted(project: Project, address: str) -> bool:
-    for item in split_list(project.config.get(SUBNETS, "")) if is_restricted(project) else ():
-        with suppress(ValueError):  # Older versions stored the key without checking it.
-            if ip_address(address) in parse_granted_subnet(item):
-                return True
-    return False
+    granted = split_list(project.config.get(SUBNETS, "")) if is_restricted(project) else ()
+    return any(ip_address(address) in parse_granted_subnet(item) for item in granted)
 
 
 def _limit(project: Project) -> float:

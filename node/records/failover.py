@@ -164,7 +164,7 @@ class Divergence(Record, frozen=True):
         project: ID of the instance's project.
         custom: The records of the custom volumes at the time, by ID.
         since: Unix time from which the instance lacks the writes that they hold, or 0 if that is unknown.
-        until: Unix time after which nothing was written to them, or 0 if that is unknown.
+        until: Unix time after which nothing was written to them.
         common: The copies from which both they and the instance descend, without those of snapshots.
         transfer: Whether the new member got all of their data, by a final replication or by fetching the files.
         is_replica: They are yet to be created from the member's replica, which a forced failover has passed over.

@@ -114,8 +114,7 @@ class Backup(Record, frozen=True):
     The backup of a group is stored once, and is listed in the series of each instance: see `listings`.
 
     Attributes:
-        sequence: Higher than that of each backup that the repository or the cluster had before. It is 0 in a backup
-            from before release 0.1.0.
+        sequence: Higher than that of each backup that the repository or the cluster had before.
         created_at: When the data was captured, by the clock of its member, which may have been wrong.
         location: Name of the member that had the object.
         size: Bytes in all files, without the holes of sparse ones.

@@ -211,8 +211,8 @@ def test_liblxc_configures_nic_at_every_start(guest: Guest, before: dict[str, An
 
 
 @pytest.mark.release
-def test_nic_returns_with_state_files_of_earlier_release(guest: Guest, before: dict[str, Any]) -> None:
-    """Those state files have no token."""
+def test_nic_without_a_token_returns(guest: Guest, before: dict[str, Any]) -> None:
+    """A wireless NIC has no token. The state files are edited, because the host has no such NIC."""
     guest.power("start")
     guest.add_devices(own=NIC | {"mtu": "1300"})
     guest.server.kill()

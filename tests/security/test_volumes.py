@@ -67,7 +67,7 @@ def test_host_users_cannot_run_setuid_programs(server: Daemon, box: str) -> None
     pool = server.directory / "storage-pools/default"
     programs = [pool / f"containers/{box}/rootfs/root/busybox", pool / "custom/default_shared/busybox"]
     assert not any(map(can_run, programs))
-    pool.chmod(0o711)  # The mode that an earlier version left.
+    pool.chmod(0o711)  # The mode that LXD gives a pool.
     server.terminate()
     server.start().wait_ready()
     assert not any(map(can_run, programs))

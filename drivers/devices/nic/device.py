@@ -157,7 +157,7 @@ def _allocate_vf(context: DeviceContext, nic: Device, card: str, hwaddr: str) ->
 
 
 def _check_values(name: str, nic: Device) -> None:
-    """Validate NIC values again at start. Earlier releases accepted any value, and liblxc's errors are unclear.
+    """Validate NIC values again at start. Not all come from a validated device, and liblxc's errors are unclear.
 
     LXC also trims whitespace from `host_name`, so we would secure a different interface than it creates.
     """

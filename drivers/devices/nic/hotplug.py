@@ -31,7 +31,7 @@ from lxdnode.drivers.network.overlay import links as overlay_links
 from lxdnode.drivers.network.overlay.namespace import HOST, Namespace
 
 _POLICER_PRIORITY = "49152"
-"""Priority of the tc policer: after the filter of `ports.drop_link_local`, and the same as in earlier releases."""
+"""Priority of the tc policer: after the filter of `ports.drop_link_local`."""
 _IPVLAN_MODES = {"l2": 0, "l3s": 2}
 _IFA_F_NODAD, _RTNH_F_ONLINK, _SCOPE_LINK = 0x02, 0x04, 253
 

@@ -43,11 +43,9 @@ _KEEPALIVE_INTERVAL = 15
 _NOBODY = (65534, 65534)
 _DAC_OVERRIDE = 1 << 1
 _libc = ctypes.CDLL(None, use_errno=True)
-_STORED_NAMES = {"listens_in_container": "is_inside", "proxy_protocol": "says_who"}
-"""Field names in the saved devices of running containers, which must stay readable across an upgrade."""
 
 
-class Forward(msgspec.Struct, frozen=True, tag_field="part", rename=_STORED_NAMES):
+class Forward(msgspec.Struct, frozen=True, tag_field="part"):
     """Configuration of a proxy process.
 
     Attributes:

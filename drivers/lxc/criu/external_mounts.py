@@ -102,7 +102,7 @@ def _unsafe_mounts(dumped: list[DumpedMount]) -> Iterator[str]:
     for stat_result in dumped:
         if stat_result.name == _AUTODETECTED:
             is_odd = not is_same_on_host(stat_result.source.strip("/"))
-        # An earlier release let container root choose the name, and CRIU treats some such names as internal.
+        # A checkpoint may come from another server, and CRIU treats some names with a colon as internal.
         elif ":" in stat_result.name:
             is_odd = True
         else:

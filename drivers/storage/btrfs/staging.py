@@ -24,8 +24,6 @@ from lxdnode.drivers.storage.btrfs.nesting import Layout, NestedSubvolume
 _PREFIX = ".streams-"
 _OWN_PREFIX = f"{_PREFIX}{uuid.uuid4().hex}-"
 """Name prefixes of all staging subvolumes, and of those of this process."""
-_MOVE_CACHE_PREFIX = ".base."
-"""Name prefix of the subvolumes in which versions before 0.1.0 cached the parents of moves."""
 _COPIES = "new"
 """Directory in a staging subvolume. Its subvolumes are numbered from 0, and nested ones named by `extracted_path`."""
 
@@ -157,6 +155,6 @@ def with_prefix(pool: Driver, prefix: str) -> list[StagingArea]:
 
 async def delete_stale(pool: Driver) -> None:
     """Delete the staging subvolumes that a previous daemon process left behind."""
-    for area in (*with_prefix(pool, _PREFIX), *with_prefix(pool, _MOVE_CACHE_PREFIX)):
+    for area in with_prefix(pool, _PREFIX):
         if not area.name.startswith(_OWN_PREFIX):
             await pool.delete_volume(area.volume())

@@ -97,7 +97,7 @@ async def limit(path: str, size: int, *, use_refquota: bool, reserve: bool, forc
     """
     async with _lock(path):
         [text] = await get(path, PROPERTY)
-        # LXD and earlier versions do not record what they have set.
+        # LXD does not record what it has set.
         old = decode(text) or replace(await read(path), owned=("quota",) if force else SPACE_PROPERTIES)
         new = replace(old, size=size, use_refquota=use_refquota, reserve=reserve, accepts_any=False)
         if force:  # A busy dataset can outgrow its limit before that is set. `tighten` then tries again.

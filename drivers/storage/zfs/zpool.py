@@ -68,7 +68,7 @@ class ZfsBacking:
         return {"source": source, "size": size or self._config.get("size", ""), "zfs.pool_name": self.dataset}
 
     async def create_type_datasets(self) -> None:
-        """Create the missing parent dataset of each volume type. A crash or an older version may have left some out."""
+        """Create the missing parent dataset of each volume type. A crash may have left some out, and LXD lacks some."""
         existing = await Datasets(self.dataset).all()
         for directory, _mode in DIRECTORIES.values():
             if directory not in existing:

@@ -32,7 +32,7 @@ def new_id() -> dict[str, str]:
 def instance_id(instance: Expanded) -> str:
     """Return an instance's cloud-init instance ID.
 
-    Instances created before the key existed use their name, so that cloud-init does not run again.
+    An instance from an LXD that lacked the key uses its name, so that cloud-init does not run again.
     """
     return instance.config.get(INSTANCE_ID) or instance.name
 

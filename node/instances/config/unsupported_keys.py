@@ -1,6 +1,6 @@
 """Find unsupported configuration keys of an instance, and decide whether it may start with them.
 
-API requests cannot set such keys. They arrive with imports and migrations, or were stored by an earlier release.
+API requests cannot set such keys. They arrive with imports and migrations.
 """
 
 from collections.abc import Iterator, Mapping

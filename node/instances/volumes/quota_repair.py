@@ -1,6 +1,6 @@
 """Correct ZFS quotas that differ from their volume's size, when the daemon starts.
 
-Earlier versions raised the quota of a clone when its origin was deleted, and a crash can leave a quota lifted.
+A crash can leave a quota lifted, and the datasets of a pool that LXD wrote have no record of their size.
 """
 
 from collections.abc import Iterator

@@ -443,7 +443,7 @@ def test_newer_replica_is_kept_if_another_copy_is_started(cluster: Cluster, web:
 
 @pytest.mark.release
 def test_diverged_data_without_a_record_is_one_finding_and_can_be_adopted(cluster: Cluster, web: Daemon) -> None:
-    """Commit b83f2a5d has left its volumes like this."""
+    """A restore of an older database leaves the volumes like this."""
     web.lxc("snapshot", NAME, "kept")
     pool = cluster[1].mounted / "storage-pools/default"
     name = "old-diverged-20261231-120000"

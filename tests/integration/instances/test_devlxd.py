@@ -118,7 +118,7 @@ def test_container_reads_cloud_init_keys_and_devices(make: Make) -> None:
     before = box.ask("/1.0/meta-data")
     box.configure(**{"cloud-init.user-data": "other"})
     assert box.ask("/1.0/meta-data") != before
-    # Containers of earlier releases have no ID either. Theirs must stay the name, or cloud-init would run again.
+    # Containers from old LXD versions have no ID either. Theirs must stay the name, or cloud-init would run again.
     box.api.lxc("config", "unset", box.name, "volatile.cloud-init.instance-id")
     assert f"\ninstance-id: {box.name}\n".encode() in box.ask("/1.0/meta-data")[1]
 

@@ -149,7 +149,7 @@ def test_image_volume_is_deleted_while_its_clone_is_at_quota(pool: Daemon, finge
     assert pool.post(f"{C1}/exec", {"command": more})["metadata"]["return"] != 0
 
 
-def test_quota_holds_through_copy_refresh_rebuild_and_upgrade(pool: Daemon, fingerprint: str) -> None:
+def test_quota_holds_through_copy_refresh_rebuild_and_restart(pool: Daemon, fingerprint: str) -> None:
     top = pool.mounted / "storage-pools/tank"
     root = top / "containers/c1/rootfs"
     create(pool, "tank", "a", fingerprint, size="8MiB")

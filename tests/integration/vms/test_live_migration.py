@@ -258,7 +258,7 @@ def test_restore_and_refresh_in_place_keep_how_a_disk_is_written(cluster: Cluste
     api.lxc("storage", "volume", "create", "default", "old", "size=16MiB", "--type=block", "--target=m1")
     volume = api.mounted / "storage-pools/default/custom/default_old/root.img"
     volume.write_bytes(b"")
-    set_no_cow(volume, False)  # As it was created by earlier versions.
+    set_no_cow(volume, False)  # As in a pool that LXD wrote.
     write_at(volume, (16 << 20) - 4, b"data")
     api.lxc("config", "device", "add", "copied", "old", "disk", "pool=default", "source=old")
     disks = (root_image(api, "copied"), volume, root_image(api, "direct"))

@@ -50,6 +50,5 @@ def test_period_names_what_is_known(since: datetime | None, until: datetime, tex
     assert copies.period(since, until) == text
 
 
-def test_suffix_gives_the_end_of_the_period_for_a_record_without_one() -> None:
+def test_suffix_has_the_time_in_utc() -> None:
     assert db.diverged_suffix(NOON.timestamp()) == SUFFIX
-    assert db.time_of_suffix(SUFFIX) == NOON.timestamp()

@@ -15,7 +15,7 @@ from lxdnode.drivers.fence.control import Watchdog
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import NodeError, Unavailable
-from lxdnode.node.failover import db, status
+from lxdnode.node.failover import db
 from lxdnode.node.failover.monitor import ColdStart
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.fencing import lease as lease_module
@@ -24,7 +24,7 @@ from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.records.failover import FAILOVERS, HANDOVERS, LEASES, Handover, Lease, PastFailover
-from lxdnode.node.records.instance_keys import DEFAULT_FAILOVER_INTERVAL, FAILOVER, FAILOVER_INTERVAL
+from lxdnode.node.records.instance_keys import FAILOVER
 from lxdnode.node.records.instances import INSTANCES, Expanded, expand
 from lxdnode.node.records.members import CLUSTERS, Cluster
 from lxdnode.node.records.profiles import Profile
@@ -172,11 +172,6 @@ async def test_container_is_not_taken_from_an_offline_member_before_the_expiry(m
         move_db.begin(tx, "one", "one", "operation", is_abandoned=True)
     lease_db.expire(tx, 1, token)
     move_db.begin(tx, "one", "one", "operation", is_abandoned=True)
-
-
-async def test_interval_that_an_earlier_release_imported_is_ignored(member: Member) -> None:
-    await member.commit(lambda tx: configure(tx, "one", {FAILOVER_INTERVAL: "soon"}))
-    assert status.interval([member.instance("one")]) == DEFAULT_FAILOVER_INTERVAL
 
 
 @pytest.mark.parametrize(
