@@ -47,7 +47,6 @@ _EXPECTED: dict[str, Callable[..., bool]] = {
     r"No time zone database": _always,
     r"needs at least two CPUs": _always,
     r"the attack lost every race": _always,
-    r"this clone lacks the history": _always,
     r"not applicable: ": _always,
 }
 """Patterns for the start of a reason, each with a check that receives its groups. The first match decides."""
