@@ -6,7 +6,7 @@ Rejected: httpx, which needed more than twice the CPU time. Rejected: httpcore, 
 the cost of parsing a hostile response nor wait for `100 Continue`, as a forwarded request must.
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -15,7 +15,7 @@ import msgspec
 import trio
 
 from lxdnode.drivers.errors import with_remedy
-from lxdnode.node.errors import NodeError
+from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http import h11_limits
 
 T = TypeVar("T")
@@ -109,10 +109,17 @@ class Exchange:
         """Send the request, and read the response's status line and headers into `status` and `headers`.
 
         For a streamed body, `headers` must include `content-length`.
+
+        Raises:
+            Invalid: A header cannot be sent. Its value may come from a client.
+            ConnectionBroken: The connection was lost, or the response is malformed.
         """
         length = {"content-length": str(len(body))} if isinstance(body, bytes) else {}
         fields = {"host": "lxd-node", **length, **headers}
-        head = h11.Request(method=method, target=path, headers=list(fields.items()))
+        try:
+            head = h11.Request(method=method, target=path, headers=list(fields.items()))
+        except (h11.LocalProtocolError, UnicodeError):  # Their messages quote the value, which may be a secret.
+            raise Invalid("Cannot send the request: a secret or header has characters that HTTP forbids") from None
         if isinstance(body, bytes):
             await self._connection.send(head, h11.Data(data=body), h11.EndOfMessage())
         else:
@@ -130,18 +137,18 @@ class Exchange:
         Raises:
             NodeError: The connection broke before the end of the body.
         """
-        return _Chunks(self._connection.next)
+        return _Chunks(self._connection)
 
 
 class _Chunks(AsyncIterator[bytes]):
     """Iterator over a response body. Unlike an async generator, it need not be closed when abandoned."""
 
-    def __init__(self, next_event: Callable[[], Awaitable[Any]]) -> None:
-        self._next_event = next_event
+    def __init__(self, client: ClientConnection) -> None:
+        self._client = client
 
     async def __anext__(self) -> bytes:
-        while not isinstance(event := await self._next_event(), h11.EndOfMessage):
-            if isinstance(event, h11.Data):
+        while self._client.connection.their_state is h11.SEND_BODY:
+            if isinstance(event := await self._client.next(), h11.Data):
                 return bytes(event.data)
         raise StopAsyncIteration
 

@@ -9,10 +9,11 @@ from urllib.parse import urlsplit
 
 import pytest
 import trio
+import trio.testing
 
-from lxdnode.node.errors import NodeError
+from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.http import client as http_client
-from lxdnode.node.http.connection import HttpResponse
+from lxdnode.node.http.connection import Exchange, HttpResponse
 from lxdnode.node.http.proxies import Proxies
 from lxdnode.node.tls.keypair import generate, save
 from tests.harness.fakes.canned_http import answering
@@ -38,6 +39,24 @@ async def test_invalid_response_is_an_error(answer: str, message: str, monkeypat
     async with answering(answer) as url:
         with pytest.raises(NodeError, match=message):
             await http_client.fetch(f"{url}/path", limit=10)
+
+
+@pytest.mark.parametrize("value", ["hunter2\r\nx: y", " hunter2", "hunter2\u00e9"])
+async def test_header_that_cannot_be_sent_is_refused_without_its_value(value: str) -> None:
+    near, _far = trio.testing.memory_stream_pair()
+    with pytest.raises(Invalid) as raised:
+        await Exchange(near).send("GET", "/", {"x-lxd-secret": value}, b"")
+    assert "hunter2" not in str(raised.value)
+
+
+async def test_body_that_was_read_stays_at_its_end() -> None:
+    near, far = trio.testing.memory_stream_pair()
+    await far.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nab and more")
+    exchange = Exchange(near)
+    await exchange.send("GET", "/", {}, b"")
+    with trio.fail_after(30):
+        assert [chunk async for chunk in exchange.chunks()] == [b"ab"]
+        assert [chunk async for chunk in exchange.chunks()] == []
 
 
 async def test_redirect_to_invalid_host_fails_with_proxy() -> None:
