@@ -118,7 +118,11 @@ async def _connect_first(hosts: list[str], port: int) -> trio.SocketStream:
     return await trio.open_tcp_stream(hosts[-1], port)
 
 
-class _PinMismatch(trio.BrokenResourceError):
+class ConnectionFailed(NodeError):
+    """No connection to a server could be made."""
+
+
+class PinMismatch(trio.BrokenResourceError):
     """The server has presented another certificate than the pinned one."""
 
 
@@ -128,7 +132,7 @@ async def _open_tls(
     """Connect and start TLS. A server that has an ACME certificate for `host` presents its own only without SNI."""
     try:
         return await _start_tls(await connect(), host, pin)
-    except _PinMismatch:
+    except PinMismatch:
         if host[-1].isalpha() and ":" not in host:  # No SNI was sent for an IP address.
             with suppress(OSError, trio.BrokenResourceError):
                 return await _start_tls(await connect(), None, pin)
@@ -144,7 +148,7 @@ async def _start_tls(raw: trio.abc.Stream, host: str | None, pin: str) -> trio.S
         await _handshake(stream)
         presented = fingerprint_of(stream.getpeercert(binary_form=True) or b"")
         if pin and presented != pin:
-            raise _PinMismatch(f"the server presented certificate {presented}, expected {pin}")
+            raise PinMismatch(f"the server presented certificate {presented}, expected {pin}")
     except BaseException:
         await trio.aclose_forcefully(raw)
         raise
@@ -346,7 +350,7 @@ async def _connect(
                 return await connect_tls(parts.hostname, port, pin, destinations)
             return await _connect_tcp(parts.hostname, port, destinations)
     except (OSError, ValueError, trio.TooSlowError, trio.BrokenResourceError) as error:
-        raise NodeError(f'Get "{url}": Unable to connect to: {endpoint}: {failure_reason(error)}') from error
+        raise ConnectionFailed(f'Get "{url}": Unable to connect to: {endpoint}: {failure_reason(error)}') from error
 
 
 async def connect_for_https(server: SplitResult, options: ConnectionOptions) -> trio.abc.Stream:
@@ -364,7 +368,7 @@ async def connect_for_https(server: SplitResult, options: ConnectionOptions) -> 
                 await options.destinations.check(host)
             return await _tunnel(proxy, host, server.port or 443)
     except (OSError, ValueError, trio.TooSlowError, trio.BrokenResourceError) as error:
-        raise NodeError(f"Unable to connect to: {server.netloc}: {failure_reason(error)}") from error
+        raise ConnectionFailed(f"Unable to connect to: {server.netloc}: {failure_reason(error)}") from error
 
 
 async def _connect_proxy(proxy: str) -> trio.abc.Stream:

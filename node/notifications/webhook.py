@@ -59,11 +59,11 @@ def _reason(error: NodeError) -> str:
     """Describe a failed request by its causes. The texts of the errors have the URL or its host."""
     cause: BaseException | None = error
     while cause is not None:
-        if isinstance(cause, ssl.SSLError) or "the server presented certificate" in str(cause):
+        if isinstance(cause, ssl.SSLError | client.PinMismatch):
             return "the TLS handshake with the webhook failed, or its certificate is not trusted"
         if isinstance(cause, ConnectionRefusedError):
             return "the webhook's server refused the connection"
         cause = cause.exceptions[0] if isinstance(cause, BaseExceptionGroup) else cause.__cause__
-    if "Unable to connect" in str(error):
+    if isinstance(error, client.ConnectionFailed):
         return "the webhook's server cannot be resolved or reached"
     return "the webhook's server or the proxy gave no valid response"
