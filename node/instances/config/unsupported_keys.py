@@ -59,7 +59,7 @@ def find(config: Mapping[str, str], devices: Devices) -> list[Setting]:
 
 
 def _rejected(table: Table, config: Mapping[str, str]) -> Iterator[str]:
-    """Yield unknown keys, and keys whose invalid value was stored while they were unknown."""
+    """Yield the keys that are unknown or have an invalid value."""
     for key, value in config.items():
         try:
             table.check(key, value)
