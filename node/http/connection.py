@@ -81,7 +81,10 @@ class ClientConnection:
         await trio.lowlevel.checkpoint()  # One read may contain thousands of events.
         try:
             while (event := self.connection.next_event()) is h11.NEED_DATA:
-                self.connection.receive_data(bytes(await self.stream.receive_some(_READ_SIZE)))
+                data = bytes(await self.stream.receive_some(_READ_SIZE))
+                if not data and self.connection.their_state is h11.SEND_RESPONSE:
+                    raise ConnectionBroken("the connection to the server broke: it was closed without a response")
+                self.connection.receive_data(data)
         except (h11.RemoteProtocolError, trio.BrokenResourceError, trio.ClosedResourceError) as error:
             raise ConnectionBroken(f"the connection to the server broke: {error}") from error
         if isinstance(event, h11.ConnectionClosed):

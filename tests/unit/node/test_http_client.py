@@ -49,6 +49,13 @@ async def test_header_that_cannot_be_sent_is_refused_without_its_value(value: st
     assert "hunter2" not in str(raised.value)
 
 
+async def test_server_that_hangs_up_is_reported_in_plain_words() -> None:
+    near, far = trio.testing.memory_stream_pair()
+    await far.send_eof()
+    with pytest.raises(NodeError, match="closed without a response"):
+        await Exchange(near).send("GET", "/", {}, b"")
+
+
 async def test_body_that_was_read_stays_at_its_end() -> None:
     near, far = trio.testing.memory_stream_pair()
     await far.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nab and more")
