@@ -20,33 +20,36 @@ _PROBLEMS = {"Failed": FindingType.BACKUP_FAILED, "Overdue": FindingType.BACKUP_
 async def check_backups(context: Context) -> list[Finding]:
     """Check that scheduled backups succeed on time, and that their targets are sound."""
     view = context.view
-    groups: dict[tuple[str, str], list[Coverage]] = defaultdict(list)
+    groups: dict[tuple[str, FindingType], list[Coverage]] = defaultdict(list)
     async for coverage in context.require_daemon().backups.scan(view):
         if coverage.target is None and coverage.state != "Excluded" and coverage.subject.schedule:
-            groups["", ""].append(coverage)
+            groups["", FindingType.NO_BACKUP_TARGET].append(coverage)
         elif coverage.target and coverage.state in _PROBLEMS:
-            groups[coverage.target.name, coverage.state].append(coverage)
+            type = FindingType.RESTORE_TEST_FAILED if coverage.has_failed_test else _PROBLEMS[coverage.state]
+            groups[coverage.target.name, type].append(coverage)
     findings = list(_targets(view))
-    for (target, state), group in groups.items():
+    for (target, type), group in groups.items():
         # Each object is notified by itself, but a target that is down must not cause thousands of warnings.
         separate = group[:_MAX_NAMED] if target else []
-        findings += [_finding(target, state, [one], f"{target}: {one.subject.label}") for one in separate]
+        findings += [_finding(target, type, [one], f"{target}: {one.subject.label}") for one in separate]
         if rest := group[len(separate) :]:
-            findings.append(_finding(target, state, rest, target))
+            findings.append(_finding(target, type, rest, target))
     return findings
 
 
-def _finding(target: str, state: str, group: list[Coverage], subject: str) -> Finding:
+def _finding(target: str, type: FindingType, group: list[Coverage], subject: str) -> Finding:
     labels = [coverage.subject.label for coverage in group[:_MAX_NAMED]]
     names = ", ".join(labels) + (f" and {len(group) - len(labels)} more" if len(group) > len(labels) else "")
     if not target:
         message = f"{SCHEDULE} is set for {names}, but there is no backup target"
-        return Finding(
-            FindingType.NO_BACKUP_TARGET, "moderate", message, "Run: lxd-node backup target add", cluster_wide=True
-        )
-    message = f'The backups of {names} on target "{target}" are not up to date. {group[0].message}'
-    remedy = f'Fix that cause, and run "lxd-node backup run". {_STATUS}'
-    return Finding(_PROBLEMS[state], "high", message, remedy, subject, targets.target_url(target), cluster_wide=True)
+        return Finding(type, "moderate", message, "Run: lxd-node backup target add", cluster_wide=True)
+    if type is FindingType.RESTORE_TEST_FAILED:
+        message = f'The backups of {names} on target "{target}" may not be usable. {group[0].message}'
+        remedy = f'Correct the instance or its test command, and run "lxd-node backup test NAME". {_STATUS}'
+    else:
+        message = f'The backups of {names} on target "{target}" are not up to date. {group[0].message}'
+        remedy = f'Fix that cause, and run "lxd-node backup run". {_STATUS}'
+    return Finding(type, "high", message, remedy, subject, targets.target_url(target), cluster_wide=True)
 
 
 def _targets(view: View) -> Iterator[Finding]:

@@ -102,6 +102,7 @@ class FindingType(StrEnum):
     NO_BACKUP_TARGET = "No backup target"
     BACKUP_FAILED = "Backup has failed"
     BACKUP_OVERDUE = "Backup is overdue"
+    RESTORE_TEST_FAILED = "Restore test has failed"
     BACKUP_REPOSITORY_DAMAGED = "Backup repository is damaged"
     BACKUP_MAINTENANCE_FAILED = "Backup maintenance has failed"
     RECOVERY_NOT_CONFIRMED = "Disaster recovery is not confirmed"

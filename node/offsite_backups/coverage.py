@@ -145,10 +145,14 @@ class Coverage:
     job: Job | None = None
 
     @property
+    def has_failed_test(self) -> bool:
+        """Whether `message` tells of a failed restore test. The backups themselves have then succeeded."""
+        return self.state == "Failed" and bool(self.series.test.error) and not self.series.backup.error
+
+    @property
     def output(self) -> str:
         """The output of the failed restore test that `message` tells of, or "". Not every client may see it."""
-        is_failed_test = self.state == "Failed" and not self.series.backup.error
-        return self.series.test.output if is_failed_test else ""
+        return self.series.test.output if self.has_failed_test else ""
 
 
 def inherited_schedule(view: View, project: str) -> str:

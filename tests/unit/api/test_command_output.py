@@ -57,3 +57,4 @@ async def test_warning_omits_it(error: CommandFailed) -> None:
     context.require_daemon().backups.scan = scan
     [finding] = await check_backups(context)
     assert "status 1" in finding.message and SECRET not in finding.message
+    assert finding.code == "restore_test_failed" and "lxd-node backup test" in finding.remedy
