@@ -136,8 +136,8 @@ class RbdImages:
                 await self._rbd("snap rm", snapshot, "--no-progress")
 
     async def flatten_if_needed(self, name: str, *, always: bool) -> None:
-        """Flatten a cloned RBD image if `always` is set or its parent chain is too long."""
-        if always or await self._depth(name) > _MAX_CLONE_DEPTH:
+        """Flatten an RBD image that is a clone, if `always` is set or its parent chain is too long."""
+        if await self._depth(name) > (0 if always else _MAX_CLONE_DEPTH):
             await self._rbd("flatten", name, "--no-progress", limit=None)
 
     async def _depth(self, name: str) -> int:
