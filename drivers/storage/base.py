@@ -5,19 +5,19 @@ runs against every driver.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path, PurePath
-from typing import ClassVar, Literal, Protocol, Self
+from typing import ClassVar, Literal, Protocol
 
 import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import mountinfo
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import block_volume_files, tar_transfer
+from lxdnode.drivers.storage import block_volume_files
 from lxdnode.drivers.storage.usage import Gauge, of_file_system
 
 POOLS = "storage-pools"
@@ -416,6 +416,10 @@ class Driver(ABC):
             freezer: Freezes a container that runs on the source, so that the copy is consistent.
         """
 
+    def shares_storage_with(self, other: "Driver") -> bool:
+        """Return whether this pool copies the volumes of the pool `other` in the same way as its own."""
+        return other.mount_point == self.mount_point
+
     async def copy_volumes(
         self,
         sources: Sequence[Volume],
@@ -498,60 +502,6 @@ class Driver(ABC):
 
         Unlike `usage`, this waits for the accounting of recent writes. It is False in a pool without quotas.
         """
-
-
-class StreamingDriver(Driver):
-    """A storage driver with native send streams, which transfer data shared between volumes only once."""
-
-    @abstractmethod
-    def send(self, volumes: Sequence[Volume]) -> AsyncGenerator[bytes, None]:
-        """Stream either a container's snapshots (oldest first) and the container, or a single volume of any type.
-
-        Writes made after the first block is yielded are not included.
-        """
-
-    @abstractmethod
-    async def receive(self, volumes: Sequence[Volume], chunks: AsyncIterator[bytes]) -> None:
-        """Create volumes from the output of `send` on a trusted host.
-
-        On failure, the caller deletes what was created.
-        """
-
-    def _prefers_streams(self, origin: Driver) -> bool:
-        """Return whether to copy from `origin`, a pool of the same driver, with native send streams.
-
-        Otherwise each volume is copied separately.
-        """
-        return origin.mount_point != self.mount_point
-
-    async def _can_receive(self, source: Volume, target: Volume, origin: Self) -> bool:
-        """Return whether a send stream of `source` would create a volume with the configuration of `target`."""
-        return True
-
-    async def copy_volumes(
-        self,
-        sources: Sequence[Volume],
-        targets: Sequence[Volume],
-        *,
-        origin: Driver | None = None,
-        freezer: Freezer | None = None,
-    ) -> None:
-        if not (
-            isinstance(origin, type(self))
-            and self._prefers_streams(origin)
-            and all([await self._can_receive(*pair, origin) for pair in zip(sources, targets, strict=True)])
-        ):
-            await super().copy_volumes(sources, targets, origin=origin, freezer=freezer)
-            return
-        async with Rollback() as undo, aclosing(origin.send(sources)) as blocks:
-            for target in targets:
-                if await self.has_volume(target):
-                    raise DriverError(f"Cannot create {target}: {self.location(target)} already exists")
-                undo.add(f"remove {target}", self.delete_volume, target)
-            async with freezer() if freezer else nullcontext():
-                first = await anext(blocks)
-            async with aclosing(tar_transfer.prepend(first, blocks)) as stream:
-                await self.receive(targets, stream)
 
 
 def restrict_to_root(directory: Path) -> None:

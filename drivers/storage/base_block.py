@@ -64,12 +64,8 @@ class BlockDriver(MountingDriver):
             return False
         return not size or filesystems.can_shrink(kind) or size >= await self._size(source)
 
-    def _filesystem_type_for(self, volume: Volume) -> str:
-        """Return the file system type to use for a new volume."""
-        return volume.config.get("block.filesystem") or self._setting("volume.block.filesystem")
-
     async def _make(self, volume: Volume) -> None:
-        kind = self._filesystem_type_for(volume)
+        kind = volume.config.get("block.filesystem") or self._setting("volume.block.filesystem")
         size = _device_size(volume) or parse_size(self._setting("volume.size"))
         await self._check_size(volume, size)
         await self._create_device(volume, size, kind)

@@ -1,7 +1,7 @@
 """The interface to the read-only copies of volumes from which a container's standby replica is made.
 
 A copy has a random name, which it keeps on the receiving host. A copy that both hosts have is the parent of the next
-incremental stream. Moves between members are replications too.
+incremental stream. Moves between members and copies between two pools (`native_copy.py`) are replications too.
 """
 
 from abc import ABC, abstractmethod
@@ -64,6 +64,13 @@ class Replicas(ABC):
         """Return whether a copy of a snapshot is a useful parent for newer snapshots and for the volume."""
         return True
 
+    async def common_copy(self, set_name: str, snapshot: str, volume: str) -> str:
+        """Return a copy that is a useful parent for the captured copies of both a snapshot and its volume, or "".
+
+        This is usually the snapshot's own copy. Any other is known only to this object, and can only be sent.
+        """
+        return snapshot
+
     @abstractmethod
     def send(self, set_name: str, name: str, parent: str) -> AsyncGenerator[bytes, None]:
         """Stream a captured copy, once.
@@ -85,8 +92,12 @@ class Replicas(ABC):
         """Rename a set if it exists. Copies that the set `new` has may then be deleted. Repeat this after a crash."""
 
     @abstractmethod
-    async def promote(self, set_name: str, name: str, volume: Volume) -> None:
-        """Create a writable volume from a received copy. After a crash, delete the volume and repeat the call."""
+    async def promote(self, set_name: str, name: str, volume: Volume, *, accepts_any_size: bool = True) -> None:
+        """Create a writable volume from a received copy. After a crash, delete the volume and repeat the call.
+
+        Args:
+            accepts_any_size: The next `set_quota` does not refuse a size that is too small for the files.
+        """
 
     @abstractmethod
     def opened(self, set_name: str, name: str) -> AbstractAsyncContextManager[Path]:

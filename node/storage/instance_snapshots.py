@@ -8,6 +8,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage.base import Freezer, Kind, Volume
 from lxdnode.node.state import Node
+from lxdnode.node.storage import transfer
 from lxdnode.node.storage.pools import Pools, recover_volume_rename
 
 SNAPSHOTS = "snapshots"
@@ -61,7 +62,7 @@ class SnapshotVolumes:
         driver, origin = self._pools.driver(pool), self._pools.driver(source_pool)
         volume = Volume(Kind.CONTAINER, name, {"size": size})
         async with Rollback() as undo:
-            await driver.copy_volumes([_volume(source, snapshot)], [volume], origin=origin)
+            await transfer.copy(driver, origin, [_volume(source, snapshot)], [volume])
             undo.add(f"delete {volume}", driver.delete_volume, volume)
             self._pools.link(name, driver.path(volume))
 

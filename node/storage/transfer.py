@@ -2,7 +2,7 @@
 
 There is one pass per snapshot, oldest first, and a last one for the volume. Each pass updates the same volume, which is
 then validated and cloned. Unchanged files are therefore sent once, and stored once if the pool can clone. Native send
-streams have the same effect between pools of one driver (`optimized_transfer.py`).
+streams have the same effect between pools of one driver (`optimized_transfer.py` and `native_copy.py`).
 
 Passes compare contents, because a changed file of a reproducible build can keep its size and time. tar and LXD cannot
 do that, so they fill a temporary volume, from which the changes are copied.
@@ -21,8 +21,8 @@ import trio
 from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import block_volume_files, fsutil
-from lxdnode.drivers.storage.base import SCRATCH, Driver, Freezer, Kind, StreamingDriver, Volume
+from lxdnode.drivers.storage import block_volume_files, fsutil, native_copy
+from lxdnode.drivers.storage.base import SCRATCH, Driver, Freezer, Kind, Volume
 from lxdnode.drivers.storage.keys import QUOTA_DRIVERS
 from lxdnode.drivers.storage.refresh import Stage, Transfer
 from lxdnode.drivers.storage.rsync import Destination
@@ -237,9 +237,29 @@ async def copy(
     Raises:
         DriverError: The copy failed. No target remains.
     """
-    has_streams = isinstance(driver, StreamingDriver) and origin.name == driver.name
-    has_common_data = base is not None or (len(sources) > 1 and not has_streams)
-    if origin.mount_point == driver.mount_point or not (has_common_data and driver.capabilities.optimized_images):
+    if origin.mount_point == driver.mount_point or (base is None and driver.shares_storage_with(origin)):
+        await driver.copy_volumes(sources, targets, origin=origin, freezer=freezer)
+    elif base is None and native_copy.is_possible(driver, origin):
+        await native_copy.copy(driver, origin, sources, targets, freezer)
+    elif base is None and origin.is_shared and driver.is_shared:
+        # The clone shows one moment of a volume that is in use, so no instance is frozen while the files are read.
+        async with _cloned(origin, sources[-1], freezer) as clone:
+            await _copy_files(driver, origin, [*sources[:-1], clone], targets, None, None)
+    else:
+        await _copy_files(driver, origin, sources, targets, freezer, base)
+
+
+async def _copy_files(
+    driver: Driver,
+    origin: Driver,
+    sources: Sequence[Volume],
+    targets: Sequence[Volume],
+    freezer: Freezer | None,
+    base: Volume | None,
+) -> None:
+    """Like `copy`, but file by file. If the target pool can clone, the snapshots and the volume share their data."""
+    has_common_data = base is not None or len(sources) > 1
+    if not (has_common_data and driver.capabilities.optimized_images):
         await driver.copy_volumes(sources, targets, origin=origin, freezer=freezer)
         return
     originals = {snapshot.name: snapshot for snapshot in sources[:-1]} | {"": sources[-1]}
@@ -294,11 +314,16 @@ async def scratch_volume(driver: Driver, like: Volume) -> AsyncIterator[Volume]:
 @asynccontextmanager
 async def temporary_clone(driver: Driver, volume: Volume, freezer: Freezer | None) -> AsyncIterator[Path]:
     """Yield the path of a copy of a volume in its pool, for which `freezer` stops the instance's writes."""
+    async with _cloned(driver, volume, freezer) as clone, driver.mounted(clone) as path:
+        yield path
+
+
+@asynccontextmanager
+async def _cloned(driver: Driver, volume: Volume, freezer: Freezer | None) -> AsyncIterator[Volume]:
     clone = Volume(Kind.IMAGE, f"{_OWN_SCRATCH}{uuid.uuid4().hex}")
     try:
         await driver.copy_volume(volume, clone, freezer=freezer)
-        async with driver.mounted(clone) as path:
-            yield path
+        yield clone
     finally:
         with trio.CancelScope(shield=True):
             await driver.delete_volume(clone)
@@ -309,6 +334,7 @@ async def delete_stale(driver: Driver) -> None:
     for path in await trio.Path(driver.path(Volume(Kind.IMAGE, ""))).glob(f"{SCRATCH}*"):
         if not path.name.startswith(_OWN_SCRATCH):
             await driver.delete_volume(Volume(Kind.IMAGE, path.name))
+    await native_copy.delete_stale(driver)
 
 
 def compare_snapshots(

@@ -3,16 +3,13 @@
 import os
 import struct
 import uuid
-from contextlib import aclosing
 from pathlib import Path
 
 import pytest
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.btrfs import staging, streams, subvolumes
-from lxdnode.drivers.storage.btrfs.driver import Btrfs
 from tests.harness.attacks.btrfs_streams import END, INODE, MKFILE, PATH, SUBVOL, TRANSACTION, UUID, command
 from tests.harness.block import mounted_btrfs
 
@@ -60,19 +57,6 @@ async def test_stream_blocked_on_fifo_times_out(tmp_path: Path, monkeypatch: pyt
     created = [command(number, **{f"_{key}": value for key, value in fields.items()}) for number, fields in commands]
     with pytest.raises(DriverError, match=r"receiving container\.bin took more than 3 seconds and was killed"):
         await receive(tmp_path, BEGIN + b"".join(created))
-
-
-async def test_interrupted_send_leaves_nothing_behind(tmp_path: Path) -> None:
-    """This happens when the target member of a move dies."""
-    created = Btrfs(tmp_path, "p1", {"size": "512MiB"})
-    pool = Btrfs(tmp_path, "p1", await created.create())
-    try:
-        (await pool.create_volume(Volume(Kind.CONTAINER, "c1")) / "file").write_bytes(os.urandom(20 << 20))
-        async with aclosing(pool.send([Volume(Kind.CONTAINER, "c1")])) as blocks:
-            await anext(blocks)
-        assert list((pool.mount_point / "images").iterdir()) == []
-    finally:
-        await pool.delete()
 
 
 def test_subvolumes_created_in_quick_succession_are_unrelated(tmp_path: Path) -> None:

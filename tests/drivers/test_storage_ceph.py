@@ -4,30 +4,30 @@ The conformance suite covers volumes.
 """
 
 import json
-import os
-import struct
 import subprocess
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
-from hashlib import sha256
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
 import pytest
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage.base import SCRATCH, Kind, Volume
+from lxdnode.drivers.storage.base import SCRATCH, Driver, Kind, Volume
 from lxdnode.drivers.storage.base_recoverable import encode_description
 from lxdnode.drivers.storage.ceph import images as module
-from lxdnode.drivers.storage.ceph import recovery, streams
+from lxdnode.drivers.storage.ceph import recovery
 from lxdnode.drivers.storage.ceph.cli import CephCli
 from lxdnode.drivers.storage.ceph.devices import RbdDevices
 from lxdnode.drivers.storage.ceph.images import DESCRIPTION, FILESYSTEM, RbdImages
 from lxdnode.drivers.storage.ceph.osd_pool import PRISTINE, OsdPool
 from lxdnode.drivers.storage.registry import find
+from lxdnode.node.storage import transfer
+from lxdnode.node.storage.instance_snapshots import instance_volumes
 from tests.harness.ceph import Ceph
 from tests.harness.daemons import within
+from tests.harness.pool_pairs import BusyGuest, assert_same_files, create_history
 from tests.harness.requirements import require_ceph, require_ceph_tools
 
 pytestmark = [pytest.mark.slow, pytest.mark.lab]
@@ -172,65 +172,56 @@ async def test_clone_chain_is_flattened_before_kernel_limit(images: RbdImages, m
     assert "1" not in await images.names() and len(await images.names()) == 3
 
 
-def change(name: str, size: int, *extents: tuple[int, bytes]) -> None:
-    """Resize an image and write extents to it. Ceph deallocates extents of zeros."""
-    records = b"".join(b"w" + struct.pack("<QQ", offset, len(data)) + data for offset, data in extents)
-    difference = b"rbd diff v1\ns" + struct.pack("<Q", size) + records + b"e"
-    subprocess.run(["rbd", "import-diff", "--no-progress", "-", f"p1/{name}"], input=difference, check=True)
-
-
-def digest(name: str) -> str:
-    return sha256(subprocess.check_output(["rbd", "export", "--no-progress", f"p1/{name}", "-"])).hexdigest()
-
-
-async def played(blocks: list[bytes]) -> AsyncIterator[bytes]:
-    for block in blocks:
-        yield block
-
-
-async def test_stream_copies_images_exactly_and_shared_data_once(images: RbdImages) -> None:
-    """The images are clones of a clone that was written to, partly deallocated, grown and shrunk."""
-    await images.create("base", MIB)
-    change("base", 32 * MIB, (0, os.urandom(20 * MIB)), (25 * MIB - 7, b"across two blocks"))
-    await images.clone("base", "a")
-    await images.clone("a", "a0")
-    change("a", 40 * MIB, (5, b"new"), (4 * MIB, bytes(4 * MIB)), (11 * MIB, bytes(MIB)), (39 * MIB, b"end"))
-    await images.clone("a", "a1")
-    change("a1", 40 * MIB, (13 * MIB, b"only here"), (29 * MIB, b"and here"))
-    change("a", 31 * MIB + 512, (31 * MIB, b"last"))
-    names, copies = ["a0", "a1", "a"], ["b0", "b1", "b"]
-    before, sent = list(map(digest, names)), streams.send(images, names)
-    blocks = [await anext(sent)]
-    change("a", 32 * MIB, (0, bytes(4 * MIB)), (12 * MIB, b"too late"), (16 * MIB, bytes(4 * MIB)))
-    blocks += [block async for block in sent]
-    await streams.receive(images, copies, played(blocks))
-    assert list(map(digest, copies)) == before
-    assert sum(map(len, blocks)) < 30 * MIB
-    assert await ACCESS.rbd_json("snap", "ls", "p1/a") == await ACCESS.rbd_json("snap", "ls", "p1/b") == []
-    with pytest.raises(DriverError, match="ended unexpectedly"):
-        await streams.receive(images, ["half"], played(blocks[:5]))
-
-
-@pytest.mark.parametrize("kind", ["ext4", "btrfs"])
-async def test_container_is_copied_to_other_pool_with_snapshot(ceph: Ceph, tmp_path: Path, kind: str) -> None:
-    """The copy uses streams, unless the kernel would confuse the copied file system with the original."""
+@asynccontextmanager
+async def two_pools(directory: Path, config: dict[str, str]) -> AsyncIterator[list[Driver]]:
+    """Yield the pools `from` and `to`."""
     require_ceph()
-    config, volumes = {"volume.size": "128MiB", "volume.block.filesystem": kind}, [Volume(Kind.SNAPSHOT, "c1/s"), C1]
-    one, two = [
-        find("ceph")(tmp_path, name, await find("ceph")(tmp_path, name, config).create()) for name in ("from", "to")
-    ]
-    (await one.create_volume(C1) / "note").write_text("before")
-    await one.copy_volume(C1, volumes[0])
-    (one.path(C1) / "note").write_text("now")
-    await two.copy_volumes(volumes, volumes, origin=one)
-    assert ("parent: to/container_c1" in ceph.run("rbd", "info", "to/snapshot_c1%2Fs")) is (kind == "ext4")
-    for volume, text in zip(volumes, ("before", "now"), strict=True):
-        await one.delete_volume(volume)
-        async with two.mounted(volume) as path:
-            assert (path / "note").read_text() == text
-        await two.delete_volume(volume)
-    await one.delete()
-    await two.delete()
+    config = config | {"volume.size": "128MiB", "ceph.osd.pg_num": "1"}
+    driver = find("ceph")
+    pools = [driver(directory, name, await driver(directory, name, config).create()) for name in ("from", "to")]
+    try:
+        yield pools
+    finally:
+        for pool in pools:
+            for volume in await pool.volumes():
+                await pool.delete_volume(volume)
+            await pool.delete()
+
+
+async def test_snapshots_share_their_data_after_copy_to_other_pool(ceph: Ceph, tmp_path: Path) -> None:
+    volumes = instance_volumes("c1", ("s0", "s1", "s2"))
+    size = 80 * MIB  # More than half of the device, whose unused areas Ceph may count too.
+    async with two_pools(tmp_path, {}) as (origin, target):
+        await create_history(origin, volumes, size)
+        await transfer.copy(target, origin, volumes, volumes)
+        await assert_same_files(origin, volumes, target, volumes)
+        # Ask the pool's only placement group. `rbd du` would miss old data that only the snapshots still need.
+        group = json.loads(ceph.run("ceph", "osd", "map", "to", "any", "--format", "json"))["pgid"]
+        stored = json.loads(ceph.run("ceph", "pg", group, "query"))["info"]["stats"]["stat_sum"]["num_bytes"]
+        assert size < stored < 2 * size
+
+
+async def test_running_instance_is_copied_to_other_pool_from_a_clone(ceph: Ceph, tmp_path: Path) -> None:
+    class Guest(BusyGuest):
+        @asynccontextmanager
+        async def __call__(self) -> AsyncIterator[None]:
+            async with super().__call__():
+                yield
+                assert not await target.volumes(), "the instance was frozen while its files were copied"
+
+    volumes = instance_volumes("c1", ("s0",))
+    async with two_pools(tmp_path, {}) as (origin, target):
+        await create_history(origin, volumes)
+        await transfer.copy(target, origin, volumes, volumes, freezer=Guest(origin.path(C1)))
+        assert (target.path(C1) / "version").read_text() == "frozen"
+        assert SCRATCH not in ceph.run("rbd", "ls", "from")
+
+
+async def test_copy_from_other_pool_needs_no_flattening(ceph: Ceph, tmp_path: Path) -> None:
+    async with two_pools(tmp_path, {"ceph.rbd.clone_copy": "false"}) as (origin, target):
+        await create_history(origin, [C1])
+        await transfer.copy(target, origin, [C1], [C1])
+        await assert_same_files(origin, [C1], target, [C1])
 
 
 async def test_lock_takeover_blocklists_dead_host(ceph: Ceph, images: RbdImages, tmp_path: Path) -> None:

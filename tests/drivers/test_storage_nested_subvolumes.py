@@ -10,8 +10,9 @@ import trio
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.linux.idmap_shift import shift
 from lxdnode.drivers.storage.base import Kind, Volume
-from lxdnode.drivers.storage.btrfs import backing_filesystem, nesting, quotas, staging, subvolumes
+from lxdnode.drivers.storage.btrfs import backing_filesystem, nesting, quotas, subvolumes
 from lxdnode.drivers.storage.btrfs.driver import Btrfs
+from lxdnode.node.storage import transfer
 from lxdnode.node.storage.usage_monitor import UsageMonitor
 from tests.harness.block import mounted_btrfs
 from tests.harness.btrfs_subvolumes import NESTED, create_nested_subvolumes, subvolume_layout
@@ -55,7 +56,7 @@ async def test_subvolumes_survive_copy_to_pool_on_same_file_system(tmp_path: Pat
         try:
             (await one.create_volume(C1) / "rootfs").mkdir()
             create_nested_subvolumes(one.path(C1))
-            await other.copy_volumes([C1], [C2], origin=one)
+            await transfer.copy(other, one, [C1], [C2])
             assert subvolume_layout(other.path(C2)) == NESTED
         finally:
             await one.delete()
@@ -169,17 +170,9 @@ async def test_subvolumes_are_streamed(pool: Btrfs, tmp_path: Path) -> None:
     subvolumes.create(pool.path(C1) / os.fsdecode(b"rootfs/no\xff\ntext"))
     other = await _pool(tmp_path, "p2")
     try:
-        async with staging.staging_area(pool) as place:
-            sent = b"".join([block async for block in place.send([OLD, C1])])
-        assert not sent.startswith(b"btrfs-stream")
-        await other.receive([OLD, C1], _in_pieces(sent))
+        await transfer.copy(other, pool, [OLD, C1], [OLD, C1])
         for volume in (OLD, C1):
             assert subvolume_layout(other.path(volume)) == NESTED
         assert len(nesting.subvolume_ids(other.mount_point)) == 9
     finally:
         await other.delete()
-
-
-async def _in_pieces(data: bytes) -> AsyncIterator[bytes]:
-    for start in range(0, len(data), 7):
-        yield data[start : start + 7]

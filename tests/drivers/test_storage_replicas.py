@@ -14,10 +14,10 @@ from lxdnode.drivers.linux.directories import open_directory
 from lxdnode.drivers.storage import block_volume_files, rsync
 from lxdnode.drivers.storage.base import Driver, Kind, Volume
 from lxdnode.drivers.storage.btrfs import subvolumes
-from lxdnode.drivers.storage.registry import find, replicas_of
-from lxdnode.drivers.storage.replicas import Captured, Replicas
+from lxdnode.drivers.storage.replicas import Captured
+from lxdnode.node.storage.transfer import copy as copy_between_pools
 from tests.harness.fs_compare import sample_acl
-from tests.harness.requirements import require_zfs
+from tests.harness.pool_pairs import replicas, replicating_pools
 from tests.harness.sample_volumes import C1, C2, SNAPSHOT
 from tests.harness.vm_disks import write_at
 
@@ -26,21 +26,8 @@ LARGE = 4 << 20
 
 @pytest.fixture(params=["btrfs", pytest.param("zfs", marks=pytest.mark.lab)])
 async def pools(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[list[Driver]]:
-    if request.param == "zfs":
-        require_zfs()
-    created = []
-    for name in ("lxdn-here", "lxdn-there"):
-        (state := tmp_path / name).mkdir()
-        created.append(find(request.param)(state, name, await find(request.param)(state, name, {}).create()))
-    yield created
-    for pool in created:
-        await pool.delete()
-
-
-def replicas(pool: Driver) -> Replicas:
-    result = replicas_of(pool)
-    assert result is not None
-    return result
+    async with replicating_pools(request.param, tmp_path) as created:
+        yield created
 
 
 async def transfer(pools: list[Driver], volume: Volume, name: str, parent: str, limit: float = float("inf")) -> int:
@@ -117,7 +104,7 @@ async def test_disk_keeps_its_attributes_and_each_small_write_is_replicated(pool
         assert await transfer(pools, C1, name, parent) < 8 * (32 << 10)
         await replicas(here).prune("out", {name})
     await replicas(there).promote("in", "c", C1)
-    await there.copy_volumes([C1], [C2], origin=here)
+    await copy_between_pools(there, here, [C1], [C2])
     await there.configure_volume(C2)
     for path in (here.path(C1), there.path(C1), there.path(C2)):
         assert (path / "root.img").read_bytes() == disk.read_bytes()

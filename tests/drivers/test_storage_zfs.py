@@ -6,7 +6,6 @@ The conformance suite covers what all drivers share.
 import os
 import sys
 import tarfile
-from collections.abc import AsyncIterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -107,39 +106,6 @@ async def test_snapshot_left_by_crash_is_removed_at_mount(tmp_path: Path, monkey
         base_mounted._initialized_pools.clear()
         await pool.mount()
         assert run(*list_all) == ["lxdn-died/containers/c1@daily"]
-
-
-async def test_shared_data_is_sent_to_other_pool_once(tmp_path: Path) -> None:
-    """This also holds for a copy, whose common origin is not a volume itself."""
-    sent = 0
-
-    async def counted(blocks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-        nonlocal sent
-        async for block in blocks:
-            sent += len(block)
-            yield block
-
-    copies = [Volume(Kind.SNAPSHOT, f"c2/s{number}") for number in range(3)]
-    async with made(tmp_path, "from") as pool, made(tmp_path, "to") as other:
-        path = await pool.create_volume(C1)
-        (path / "large").write_bytes(large := os.urandom(30 << 20))
-        for number, (snapshot, copy) in enumerate(zip(SNAPSHOTS, copies, strict=True)):
-            (path / "count").write_text(str(number))
-            await pool.copy_volume(C1, snapshot)
-            await pool.copy_volume(snapshot, copy)
-        await pool.copy_volume(C1, C2)
-        for volumes in ([*SNAPSHOTS, C1], [*copies, C2]):
-            sent = 0
-            await other.receive(volumes, counted(pool.send(volumes)))
-            assert len(large) < sent < 1.2 * len(large)
-            assert (other.path(volumes[-1]) / "large").read_bytes() == large
-            for number, snapshot in enumerate(volumes[:-1]):
-                async with other.mounted(snapshot) as files:
-                    assert (files / "count").read_text() == str(number)
-        assert len(await other._list_volumes()) == 8
-        assert (await other.resources()).used < 2.5 * len(large)
-        await other.delete_volume(C1)
-        assert (other.path(C2) / "large").read_bytes() == large
 
 
 async def accept(_name: str) -> None:

@@ -11,7 +11,7 @@ from lxdnode.drivers.storage.base import ImageContent, Kind, Volume
 from lxdnode.drivers.storage.zfs import quotas
 from lxdnode.drivers.storage.zfs.driver import Zfs
 from lxdnode.drivers.storage.zfs.replicas import ZfsReplicas
-from lxdnode.node.storage.transfer import Receiver, TarballSource
+from lxdnode.node.storage.transfer import Receiver, TarballSource, copy
 from tests.harness.requirements import require_zfs
 from tests.harness.sample_volumes import C1, C2, CUSTOM, SNAPSHOT
 from tests.harness.zfs import MIB, assert_room, fill, made, number, run
@@ -107,7 +107,9 @@ async def test_quota_holds_after_refresh_and_rebuild(pool: Zfs) -> None:
 
 async def test_quota_holds_after_move_and_takeover(pool: Zfs, tmp_path: Path) -> None:
     async with made(tmp_path, "standby") as other:
-        await other.copy_volumes([C1], [C2], origin=pool)
+        await copy(other, pool, [C1], [C2])
+        with pytest.raises(DriverError, match="Choose a larger size"):
+            await other.set_quota(C2, MIB)
         await other.set_quota(C2, SIZE)
         assert_room(other.path(C2), 5)
         sender, receiver = map(ZfsReplicas, (pool, other))

@@ -5,7 +5,7 @@ from dataclasses import asdict
 
 import pytest
 
-from lxdnode.drivers.storage.base import Driver, StreamingDriver
+from lxdnode.drivers.storage.base import Driver
 
 _rows: defaultdict[str, dict[str, str]] = defaultdict(dict)
 _OUTCOMES = {"passed": "passed", "skipped": "-", "failed": "FAILED", "error": "FAILED"}
@@ -14,7 +14,7 @@ _OUTCOMES = {"passed": "passed", "skipped": "-", "failed": "FAILED", "error": "F
 
 def record_capabilities(kind: str, pool: Driver) -> None:
     """Add a column with the capabilities of a pool type."""
-    output = asdict(pool.capabilities) | {"shared": pool.is_shared, "streams": isinstance(pool, StreamingDriver)}
+    output = asdict(pool.capabilities) | {"shared": pool.is_shared, "streams": bool(pool.stream_format)}
     for name, value in output.items():
         _rows[f"`{name}`"][kind] = "yes" if value else "no"
 

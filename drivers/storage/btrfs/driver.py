@@ -1,11 +1,10 @@
 """Storage pools on btrfs, with a dedicated file system or in a directory of an existing one.
 
-The driver extends the `dir` driver with subvolume snapshots, quotas and send streams.
+The driver extends the `dir` driver with subvolume snapshots and quotas.
 """
 
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from contextlib import aclosing, nullcontext
+from contextlib import nullcontext
 from functools import cached_property, partial
 from pathlib import Path
 from typing import ClassVar
@@ -19,15 +18,7 @@ from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import backing_device, fsutil
-from lxdnode.drivers.storage.base import (
-    Capabilities,
-    Driver,
-    Freezer,
-    StreamingDriver,
-    Volume,
-    loop_file_path,
-    restrict_to_root,
-)
+from lxdnode.drivers.storage.base import Capabilities, Driver, Freezer, Volume, loop_file_path, restrict_to_root
 from lxdnode.drivers.storage.btrfs import backing_filesystem, nesting, quotas, staging, subvolumes
 from lxdnode.drivers.storage.dir.driver import FULL_VOLUME_RATIO, Dir
 from lxdnode.drivers.storage.keys import PREALLOCATE
@@ -37,7 +28,7 @@ _RECLAIM_TIMEOUT = 5.0
 """Seconds to wait for a deleted volume's space. The kernel keeps freeing it afterwards."""
 
 
-class Btrfs(Dir, StreamingDriver):
+class Btrfs(Dir):
     """The `btrfs` storage driver.
 
     `source` is a directory on btrfs, a loop file (the default) or a block device. A device is stored by its file system
@@ -215,7 +206,7 @@ class Btrfs(Dir, StreamingDriver):
     async def copy_volume(
         self, source: Volume, target: Volume, *, origin: Driver | None = None, freezer: Freezer | None = None
     ) -> Path:
-        if origin is None or origin.mount_point == self.mount_point or self._shares_file_system(origin):
+        if origin is None or self.shares_storage_with(origin):
             async with freezer() if freezer else nullcontext():
                 if await self._snapshot((origin or self).path(source), await self._prepare_path(target)):
                     return self.path(target)
@@ -240,26 +231,11 @@ class Btrfs(Dir, StreamingDriver):
         await self._remove(before)
         await fsutil.sync_directories(path.parent)
 
-    def _shares_file_system(self, other: Driver) -> bool:
-        """Return whether another pool is on the same btrfs file system."""
+    def shares_storage_with(self, other: Driver) -> bool:
+        if super().shares_storage_with(other):
+            return True
         own = subvolumes.file_system(self.mount_point)
         return isinstance(other, Btrfs) and subvolumes.file_system(other.mount_point) == own
-
-    def _prefers_streams(self, origin: Driver) -> bool:
-        """Return whether to copy from the pool `origin` with `btrfs send`: only if it is another file system.
-
-        Within one file system, a snapshot is better because it shares its data with the original.
-        """
-        return origin.mount_point != self.mount_point and not self._shares_file_system(origin)
-
-    async def send(self, volumes: Sequence[Volume]) -> AsyncGenerator[bytes, None]:
-        async with staging.staging_area(self) as area, aclosing(area.send(volumes)) as blocks:
-            async for block in blocks:
-                yield block
-
-    async def receive(self, volumes: Sequence[Volume], chunks: AsyncIterator[bytes]) -> None:
-        async with staging.staging_area(self) as area:
-            await area.receive(volumes, chunks)
 
     async def delete_leftovers(self) -> None:
         await staging.delete_stale(self)

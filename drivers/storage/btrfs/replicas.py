@@ -80,7 +80,7 @@ class BtrfsReplicas(Replicas):
         copy, base = area.path / name / _TOP, area.path / parent / _TOP if parent else None
         layout = await area.split([copy], lambda _layout: True)
         await trio.Path(area.path, name, _LAYOUT).write_text(json.dumps(layout[0]))
-        yield await streams.encode_attributes(copy) + streams.encode_layout(layout)
+        yield await streams.encode_header(copy, layout[0])
         for path, parent_path in await trio.to_thread.run_sync(staging.prepare_for_send, [copy], [base], layout):
             async with aclosing(streams.send(path, parent_path)) as blocks:
                 async for block in blocks:
@@ -88,7 +88,7 @@ class BtrfsReplicas(Replicas):
 
     async def receive(self, set_name: str, name: str, parent: str, chunks: AsyncIterator[bytes]) -> None:
         area = await self._created_area(set_name)
-        _paths, [nested] = await streams.receive(chunks, area.path, name, 1)
+        nested = await streams.receive(chunks, area.path, name)
         await _complete(area.path / name, nested)
 
     async def mark_received(self, set_name: str, name: str) -> None:
@@ -111,7 +111,7 @@ class BtrfsReplicas(Replicas):
             await trio.to_thread.run_sync(subvolumes.rename, path, self._area(new).path)
             await fsutil.sync_directories(path.parent)
 
-    async def promote(self, set_name: str, name: str, volume: Volume) -> None:
+    async def promote(self, set_name: str, name: str, volume: Volume, *, accepts_any_size: bool = True) -> None:
         area = self._area(set_name)
         nested = await _nested(area.path / name)
         path = await self._pool.copy_volume(area.volume(Path(name, _TOP)), volume)
@@ -129,7 +129,8 @@ class BtrfsReplicas(Replicas):
         for copy in await trio.Path(area.path).glob("*"):
             if copy.name not in kept:
                 await (copy / _LAYOUT).unlink(missing_ok=True)
-                await fsutil.remove(Path(copy))
+                if kept:  # Otherwise, deleting the whole set at once is faster.
+                    await fsutil.remove(Path(copy))
         if not kept and area.path.exists():
             await self._pool.delete_volume(area.volume())
 

@@ -7,18 +7,17 @@ chooses the parent of each incremental stream.
 import hashlib
 import os
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
-from contextlib import aclosing, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 import trio
 
-from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Driver, Freezer, Kind, Volume
-from lxdnode.drivers.storage.btrfs import nesting, streams, subvolumes
+from lxdnode.drivers.storage.btrfs import nesting, subvolumes
 from lxdnode.drivers.storage.btrfs.nesting import Layout, NestedSubvolume
 
 _PREFIX = ".streams-"
@@ -78,30 +77,6 @@ class StagingArea:
         await fsutil.sync(flat)
         await trio.to_thread.run_sync(subvolumes.delete, copy)
         await trio.to_thread.run_sync(subvolumes.rename, flat, copy)  # A rename can block; see `Dir.rename_volume`.
-
-    async def send(self, volumes: Sequence[Volume]) -> AsyncGenerator[bytes, None]:
-        """Yield the `btrfs send` streams of volumes, each incremental to the previous one if possible."""
-        copies = await self.copy(volumes)
-        layout = await self.split(copies, lambda _layout: True)
-        if attributes := await streams.encode_attributes(copies[0]):
-            yield attributes
-        if any(layout):
-            yield streams.encode_layout(layout)
-        for path, base in await trio.to_thread.run_sync(prepare_for_send, copies, (), layout):
-            # A subvolume cannot be deleted while it is being sent.
-            async with aclosing(streams.send(path, base)) as blocks:
-                async for block in blocks:
-                    yield block
-
-    async def receive(self, volumes: Sequence[Volume], chunks: AsyncIterator[bytes]) -> None:
-        """Create volumes from send streams. On failure, none of them is left behind."""
-        received, layout = await streams.receive(chunks, self.path, _COPIES, len(volumes))
-        await self.pool.copy_volumes([self.volume(path) for path in received], volumes)
-        async with Rollback() as undo:
-            undo.add("remove what was received", self.pool.delete_volumes, volumes)
-            for volume, path, inner in zip(volumes, received, layout, strict=False):
-                parts = {subvolume: extracted_path(self.path / path, subvolume) for subvolume in inner}
-                await trio.to_thread.run_sync(nesting.insert_nested, self.pool.path(volume), parts)
 
 
 def extracted_path(volume: Path, inner: NestedSubvolume) -> Path:

@@ -18,14 +18,14 @@ from lxdnode.drivers.linux.inotify import DirectoryWatch
 from lxdnode.drivers.storage import block_volume_files, disk_attributes, tar_transfer
 from lxdnode.drivers.storage.base import is_directory
 from lxdnode.drivers.storage.btrfs import default_acl, subvolumes
-from lxdnode.drivers.storage.btrfs.nesting import Layout, NestedSubvolume
+from lxdnode.drivers.storage.btrfs.nesting import NestedSubvolume
 
 _RECEIVE = 'ulimit -v "$0" && exec btrfs receive --quiet "/place/$1"'
 _UNPACK = 'ulimit -v "$2" && tar --no-unquote -xOf /archive "$0" | btrfs receive --quiet "/place/$1"'
-_LAYOUT_HEADER, _LAYOUT_MARKER = struct.Struct("<13sI"), b"inner-volumes"
-"""Header of the nested subvolume layout: a marker and its length. It has the same size as a btrfs stream header."""
-_IN_PLACE_HEADER = _LAYOUT_HEADER.pack(b"disk-in-place", 0)
-"""Says that the disk in the first stream is written in place, which btrfs leaves out of a stream."""
+_HEADER = struct.Struct("<?I")
+"""Whether a volume's disk is written in place, which btrfs leaves out of a stream, and the length of the list of nested
+subvolumes that follows.
+"""
 _FIRST_COMMAND = struct.Struct("<17xI6x")
 """The header of a stream and that of its first command, with the length of the command's data."""
 _IOCTLS = (0x5000940E, 0x50009417, 0x80089419, 0x4008941A, 0xC0C89425, 0xD0009411, 0xD0009412)
@@ -72,43 +72,33 @@ def _send_command(path: Path, base: Path | None) -> list[str | Path]:
     return ["btrfs", "send", "--quiet", *(("-p", base) if base else ()), path]
 
 
-def encode_layout(layout: Layout) -> bytes:
-    """Encode the list of each volume's nested subvolumes, which is sent before the btrfs send streams."""
-    text = json.dumps(layout).encode()
-    return _LAYOUT_HEADER.pack(_LAYOUT_MARKER, len(text)) + text
+async def encode_header(volume: Path, nested: Sequence[NestedSubvolume]) -> bytes:
+    """Return what precedes the streams of a volume: the attributes of its disk, and its list of nested subvolumes."""
+    is_plain = await trio.to_thread.run_sync(block_volume_files.is_plain, volume)
+    in_place = is_plain and await block_volume_files.is_in_place(volume)
+    text = json.dumps(nested).encode()
+    return _HEADER.pack(in_place, len(text)) + text
 
 
-async def encode_attributes(first: Path) -> bytes:
-    """Return what precedes the layout and the streams, so that `receive` keeps the attributes of a volume's disk."""
-    is_plain = await trio.to_thread.run_sync(block_volume_files.is_plain, first)
-    return _IN_PLACE_HEADER if is_plain and await block_volume_files.is_in_place(first) else b""
+async def receive(chunks: AsyncIterator[bytes], staging: Path, directory: str) -> list[NestedSubvolume]:
+    """Receive the output of `encode_header`, followed by the streams of a volume, from a trusted host.
 
-
-async def receive(chunks: AsyncIterator[bytes], staging: Path, directory: str, count: int) -> tuple[list[Path], Layout]:
-    """Receive the concatenated streams of `count` volumes from a trusted host.
+    The volume becomes the subvolume "0" in a new directory of `staging`.
 
     Returns:
-        The subvolumes' paths relative to `staging`, numbered from 0, and the announced layout of nested subvolumes.
+        The volume's nested subvolumes, which are in the same directory.
     """
-    first, layout = await _read(chunks, b"", _LAYOUT_HEADER.size), []
-    in_place = first.startswith(_IN_PLACE_HEADER)
-    first = await _read(chunks, first.removeprefix(_IN_PLACE_HEADER), _LAYOUT_HEADER.size)
-    if first.startswith(_LAYOUT_MARKER):
-        end = _LAYOUT_HEADER.size + int.from_bytes(first[len(_LAYOUT_MARKER) : _LAYOUT_HEADER.size], "little")
-        first = await _read(chunks, first, end)
-        if len(first) < end:
-            raise DriverError("The stream ended before its list of nested subvolumes was complete")
-        layout = [
-            [NestedSubvolume(*subvolume) for subvolume in inner]
-            for inner in json.loads(first[_LAYOUT_HEADER.size : end])
-        ]
-        first = first[end:]
-    async with aclosing(tar_transfer.prepend(first, chunks)) as stream:
+    data = await _read(chunks, b"", _HEADER.size)
+    in_place, length = _HEADER.unpack_from(data.ljust(_HEADER.size, b"\0"))
+    end = _HEADER.size + length
+    data = await _read(chunks, data, end)
+    if len(data) < end:
+        raise DriverError("The stream ended before its list of nested subvolumes was complete")
+    async with aclosing(tar_transfer.prepend(data[end:], chunks)) as stream:
         await receive_one(stream, staging, directory, in_place=in_place)
-    paths = [Path(directory, str(number)) for number in range(count)]
-    if not await trio.to_thread.run_sync(lambda: all(_is_leaf_subvolume(staging / path) for path in paths)):
-        raise DriverError("The received stream does not contain the requested volumes")
-    return paths, layout
+    if not await trio.to_thread.run_sync(_is_leaf_subvolume, staging / directory / "0"):
+        raise DriverError("The received stream does not contain the requested volume")
+    return [NestedSubvolume(*fields) for fields in json.loads(data[_HEADER.size : end])]
 
 
 async def _read(chunks: AsyncIterator[bytes], read: bytes, size: int) -> bytes:

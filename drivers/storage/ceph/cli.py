@@ -2,14 +2,10 @@
 
 import errno
 import json
-from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
-from subprocess import DEVNULL
 from typing import Any
 
-import trio
-
-from lxdnode.drivers.command import run, running
+from lxdnode.drivers.command import run
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Resources
 
@@ -65,26 +61,15 @@ class CephCli:
             limit=COMMAND_TIMEOUT,
         )
 
-    def rbd_stream(
-        self, *args: str, stdin: int = DEVNULL, stdout: int = DEVNULL
-    ) -> AbstractAsyncContextManager[trio.Process]:
-        """Run `rbd` while the `async with` block streams its input or output."""
-        own = (*self._base_command("rbd"), f"--client-mount-timeout={_MONITOR_TIMEOUT}")
-        return running(*own, *args, "--no-progress", name=f"rbd {args[0]}", stdin=stdin, stdout=stdout)
-
-    def _base_command(self, name: str) -> tuple[str, ...]:
-        return (name, "--cluster", self.cluster, "--id", self.user)
-
     async def ceph(self, *args: str) -> str:
         """Run `ceph` and return its output."""
         return await self._run("ceph", f"--connect-timeout={_MONITOR_TIMEOUT}", *args, limit=COMMAND_TIMEOUT)
 
     async def _run(self, tool: str, *args: str, limit: float | None, allowed: int = 0) -> str:
         name = f"{tool} {args[1]}"
+        argv = (tool, "--cluster", self.cluster, "--id", self.user, *args)
         try:
-            return (
-                await run(*self._base_command(tool), *args, timeout=limit, name=name, allowed=(0, allowed))
-            ).decode()
+            return (await run(*argv, timeout=limit, name=name, allowed=(0, allowed))).decode()
         except DriverError as error:
             if _TIMED_OUT not in str(error):
                 raise

@@ -1,12 +1,12 @@
 """Storage pools on Ceph, where each volume is an RBD image in an OSD pool."""
 
 import socket
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Sequence
-from contextlib import aclosing, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
-from typing import ClassVar, Self
+from typing import ClassVar
 from urllib.parse import unquote
 
 import structlog
@@ -15,20 +15,10 @@ import trio
 from lxdnode.drivers.config import is_false, is_true, parse_size, split_list, without_empty
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage.base import (
-    FILES,
-    SCRATCH,
-    Capabilities,
-    Driver,
-    Freezer,
-    Kind,
-    Resources,
-    StreamingDriver,
-    Volume,
-)
+from lxdnode.drivers.storage.base import FILES, SCRATCH, Capabilities, Driver, Freezer, Kind, Resources, Volume
 from lxdnode.drivers.storage.base_block import BlockDriver
 from lxdnode.drivers.storage.base_recoverable import DescribeLxdSnapshot, RecoverableDriver
-from lxdnode.drivers.storage.ceph import devices, recovery, streams
+from lxdnode.drivers.storage.ceph import devices, recovery
 from lxdnode.drivers.storage.ceph.cli import CephCli
 from lxdnode.drivers.storage.ceph.devices import RbdDevices
 from lxdnode.drivers.storage.ceph.images import DESCRIPTION, FILESYSTEM, MOUNT_OPTIONS, RbdImages, name_of
@@ -39,7 +29,7 @@ logger = structlog.get_logger(__name__)
 _SIZE_GRANULARITY = 1 << 20
 
 
-class Ceph(BlockDriver, RecoverableDriver, StreamingDriver):
+class Ceph(BlockDriver, RecoverableDriver):
     """The `ceph` storage driver. `source` is the name of the OSD pool."""
 
     name: ClassVar[str] = "ceph"
@@ -221,13 +211,9 @@ class Ceph(BlockDriver, RecoverableDriver, StreamingDriver):
     async def _resize(self, volume: Volume, size: int) -> None:
         await self._images.resize(self._name(volume), size)
 
-    async def _flush(self, volume: Volume) -> None:
-        """Flush this host's pending writes to a volume's RBD image."""
-        if self.path(volume).is_mount():
-            await sync(self.path(volume))
-
     async def _clone(self, source: Volume, target: Volume) -> None:
-        await self._flush(source)
+        if self.path(source).is_mount():  # Flush this host's pending writes to the RBD image.
+            await sync(self.path(source))
         await self._images.clone(self._name(source), self._name(target))
         # Otherwise it keeps the mount options of its source.
         if target.config.get(MOUNT_OPTIONS) or source.kind is not Kind.IMAGE:
@@ -241,27 +227,6 @@ class Ceph(BlockDriver, RecoverableDriver, StreamingDriver):
             is_apart = source.kind is target.kind and is_false(self.config.get("ceph.rbd.clone_copy"))
             await self._images.flatten_if_needed(self._name(target), always=is_apart)
         return path
-
-    async def _can_receive(self, source: Volume, target: Volume, origin: Self) -> bool:
-        """Return whether an RBD stream of `source` would have the file system type and size `target` needs.
-
-        Like a clone, a stream carries the source's file system unchanged.
-        """
-        return await origin._filesystem_type(source) == self._filesystem_type_for(target) and await origin._can_clone(
-            source, target
-        )
-
-    async def send(self, volumes: Sequence[Volume]) -> AsyncGenerator[bytes, None]:
-        await self._flush(volumes[-1])
-        async with aclosing(streams.send(self._images, [self._name(volume) for volume in volumes])) as blocks:
-            async for block in blocks:
-                yield block
-
-    async def receive(self, volumes: Sequence[Volume], chunks: AsyncIterator[bytes]) -> None:
-        await streams.receive(self._images, [self._name(volume) for volume in volumes], chunks)
-        for volume in volumes:
-            await self.configure_volume(volume)
-            await self._expose(volume)
 
     async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
         await super().restore_volume(snapshot, volume)

@@ -8,8 +8,7 @@ delete with their last clone. Their names start with "zombie_" too.
 import json
 import re
 import uuid
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote
@@ -84,8 +83,13 @@ class RbdImages:
 
     async def clone(self, source: str, target: str) -> None:
         """Clone an RBD image with its metadata. The underlying snapshot is deleted with its last clone."""
-        async with self.temporary_snapshot(source) as snapshot:
+        snapshot = f"{source}@{self.member}.{uuid.uuid4().hex}"
+        await self._rbd("snap create", snapshot, "--no-progress")
+        try:
             await self._clone_snapshot(snapshot, target)
+        finally:
+            with trio.CancelScope(shield=True):
+                await self._rbd("snap rm", snapshot, "--no-progress")
 
     async def _clone_snapshot(self, snapshot: str, target: str) -> None:
         args = ("--rbd-default-clone-format=2", *self._creation_options, self.access.image(target))
@@ -123,17 +127,6 @@ class RbdImages:
                 raise
         await self._rbd("snap rm", snapshot, "--no-progress")
         return True
-
-    @asynccontextmanager
-    async def temporary_snapshot(self, name: str) -> AsyncIterator[str]:
-        """Yield the name of a temporary snapshot of an RBD image."""
-        snapshot = f"{name}@{self.member}.{uuid.uuid4().hex}"
-        await self._rbd("snap create", snapshot, "--no-progress")
-        try:
-            yield snapshot
-        finally:
-            with trio.CancelScope(shield=True):
-                await self._rbd("snap rm", snapshot, "--no-progress")
 
     async def flatten_if_needed(self, name: str, *, always: bool) -> None:
         """Flatten an RBD image that is a clone, if `always` is set or its parent chain is too long."""

@@ -1,6 +1,6 @@
 """Storage pools on ZFS, with one child dataset per volume."""
 
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from functools import partial
 from pathlib import Path
 from typing import ClassVar
@@ -14,7 +14,7 @@ from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.hardware import sysfs
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import block_volume_files, disk_attributes, fsutil
-from lxdnode.drivers.storage.base import DIRECTORIES, Capabilities, Kind, Resources, StreamingDriver, Volume
+from lxdnode.drivers.storage.base import DIRECTORIES, Capabilities, Kind, Resources, Volume
 from lxdnode.drivers.storage.base_recoverable import DescribeLxdSnapshot, RecoverableDriver
 from lxdnode.drivers.storage.zfs import lxd_layout, quotas, streams
 from lxdnode.drivers.storage.zfs.cli import BUSY, NONE, get, sync
@@ -30,7 +30,7 @@ real path.
 """
 
 
-class Zfs(RecoverableDriver, StreamingDriver):
+class Zfs(RecoverableDriver):
     """The `zfs` storage driver.
 
     `source` is a zpool, a dataset, a loop file (the default) or a block device. For a device, the name of the zpool
@@ -248,14 +248,6 @@ class Zfs(RecoverableDriver, StreamingDriver):
 
     async def _destroy(self, volume: Volume) -> None:
         await self.datasets.delete(dataset_name(volume))
-
-    def send(self, volumes: Sequence[Volume]) -> AsyncGenerator[bytes, None]:
-        return streams.send(self.datasets, [dataset_name(volume) for volume in volumes])
-
-    async def receive(self, volumes: Sequence[Volume], chunks: AsyncIterator[bytes]) -> None:
-        await streams.receive(self.datasets, [dataset_name(volume) for volume in volumes], chunks)
-        for volume in volumes:
-            await self._expose(volume)
 
     async def configure_volume(self, volume: Volume) -> None:
         await self.set_quota(volume, 0 if volume.is_block else parse_size(volume.config.get("size", "")))

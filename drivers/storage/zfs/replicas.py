@@ -20,7 +20,7 @@ from lxdnode.drivers.storage import tar_transfer
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.replicas import Captured, Replicas
 from lxdnode.drivers.storage.zfs import quotas, streams
-from lxdnode.drivers.storage.zfs.cli import NONE, dataset_of, get, sync, zfs
+from lxdnode.drivers.storage.zfs.cli import NONE, dataset_of, exists, get, sync, zfs
 from lxdnode.drivers.storage.zfs.datasets import REPLICA_SNAPSHOT
 from lxdnode.drivers.storage.zfs.driver import Zfs, dataset_name
 
@@ -35,6 +35,8 @@ class ZfsReplicas(Replicas):
     def __init__(self, pool: Zfs) -> None:
         self._pool = pool
         self._datasets = pool.datasets
+        self._known = dict[tuple[str, str], str]()
+        """Where this object has created or chosen the snapshot of each (set, name). It may have moved since."""
 
     async def _snapshots(self) -> dict[tuple[str, str], str]:
         """Return the full name of each copy's snapshot by (set, name), except those that await their last clone."""
@@ -42,8 +44,15 @@ class ZfsReplicas(Replicas):
         matches = (REPLICA_SNAPSHOT.fullmatch(name) for name, is_deferred in listing if is_deferred == "off")
         return {(match[1], match[2]): match[0] for match in matches if match}
 
+    async def _find(self, set_name: str, name: str) -> str | None:
+        """Return the full name of a copy's snapshot, or None. Listing all snapshots is slow, so that comes last."""
+        known = self._known.get((set_name, name))
+        if known and await exists(known):
+            return known
+        return (await self._snapshots()).get((set_name, name))
+
     async def _snapshot(self, set_name: str, name: str) -> str:
-        if (snapshot := (await self._snapshots()).get((set_name, name))) is None:
+        if (snapshot := await self._find(set_name, name)) is None:
             raise DriverError(f'The replica "{name}" is missing from storage pool "{self._pool.pool}"')
         return snapshot
 
@@ -57,7 +66,9 @@ class ZfsReplicas(Replicas):
         return {name for own, name in await self._received() & (await self._snapshots()).keys() if own == set_name}
 
     async def capture(self, set_name: str, name: str, volume: Volume) -> None:
-        await zfs("snapshot", self._captured(set_name, name, volume))
+        snapshot = self._captured(set_name, name, volume)
+        await zfs("snapshot", snapshot)
+        self._known[set_name, name] = snapshot
 
     def _captured(self, set_name: str, name: str, volume: Volume) -> str:
         return f"{self._datasets.path(dataset_name(volume))}@replica-{set_name}.{name}"
@@ -74,6 +85,18 @@ class ZfsReplicas(Replicas):
         async with self._datasets.temporary_snapshots(dataset_name(snapshot), dataset_name(volume)) as [old, new]:
             return await streams.is_ancestor(self._datasets, await self._source(old), new)
 
+    async def common_copy(self, set_name: str, snapshot: str, volume: str) -> str:
+        # A snapshot volume that was changed, as an import does, is no ancestor of its volume, but its origin is.
+        source = await self._source(await self._snapshot(set_name, snapshot))
+        ancestor = await streams.common_ancestor(self._datasets, source, await self._snapshot(set_name, volume))
+        if ancestor == source:
+            return snapshot
+        if not ancestor:
+            return ""
+        name = uuid.uuid5(uuid.NAMESPACE_URL, ancestor).hex
+        self._known[set_name, name] = ancestor
+        return name
+
     async def _source(self, copy: str) -> str:
         """Return the ZFS snapshot to send for a captured copy.
 
@@ -89,7 +112,7 @@ class ZfsReplicas(Replicas):
     async def send(self, set_name: str, name: str, parent: str) -> AsyncGenerator[bytes, None]:
         copy = await self._snapshot(set_name, name)
         snapshot = await self._source(copy)
-        base = (await self._snapshots()).get((set_name, parent))
+        base = await self._find(set_name, parent) if parent else None
         base = base and await self._source(base)
         if base == snapshot:  # Two snapshot volumes have one origin, and a stream cannot start where it ends.
             base = None
@@ -109,6 +132,7 @@ class ZfsReplicas(Replicas):
         async with command.running(*argv, name=f"receiving {snapshot}", stdin=subprocess.PIPE) as process:
             quota = await streams.feed(process, first[1:], chunks)
         await zfs("set", quota.assignment, dataset_of(snapshot))
+        self._known[set_name, name] = snapshot
 
     async def mark_received(self, set_name: str, name: str) -> None:
         if (set_name, name) not in await self._received():  # This clone inherits the snapshot from a deleted volume.
@@ -125,10 +149,10 @@ class ZfsReplicas(Replicas):
             if own == set_name:
                 await self._datasets.rename(dataset_name(_holder(own, name)), dataset_name(_holder(new, name)))
 
-    async def promote(self, set_name: str, name: str, volume: Volume) -> None:
+    async def promote(self, set_name: str, name: str, volume: Volume, *, accepts_any_size: bool = True) -> None:
         datasets = self._datasets
         snapshot = await self._snapshot(set_name, name)
-        quota = replace((await quotas.read(snapshot)).for_copy(), accepts_any=True)
+        quota = replace((await quotas.read(snapshot)).for_copy(), accepts_any=accepts_any_size)
         await zfs("clone", "-o", quota.assignment, snapshot, datasets.path(dataset_name(volume)))
         if not volume.kind.is_snapshot:  # Otherwise the replicated data would not count towards its quota.
             await datasets.promote(dataset_name(volume), lambda path: bool(_DATASET.search(path)))
@@ -146,6 +170,7 @@ class ZfsReplicas(Replicas):
             await self._pool.delete_volume(clone)  # Deleting the volume would otherwise move its data to the clone.
 
     async def prune(self, set_name: str, kept: Collection[str] = ()) -> None:
+        self._known.clear()  # A deleted snapshot still exists while it has clones.
         for own, name in await self._received():
             if own == set_name and name not in kept:
                 await self._pool.delete_volume(_holder(set_name, name))

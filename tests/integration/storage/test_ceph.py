@@ -295,7 +295,7 @@ def test_partially_shifted_volume_stays_on_its_member(pool: CephCluster) -> None
     pool.one.delete(f"{POOLS}/shared/volumes/custom/data")
 
 
-def test_running_container_is_copied_to_another_pool_as_streams(pool: CephCluster) -> None:
+def test_running_container_is_copied_to_another_pool_with_its_snapshot(pool: CephCluster) -> None:
     launch(pool)
     write(pool.one, "before")
     pool.one.post(f"{C1}/snapshots", {"name": "s1"})

@@ -104,7 +104,6 @@ ALLOWED_CALLS = {
     "drivers/storage/zfs/driver.py: run": "the top of a volume",
     "drivers/storage/zfs/replicas.py: command.running": "datasets, which the kernel reads and writes",
     "drivers/storage/zfs/zpool.py: run": "zpools",
-    "drivers/storage/zfs/streams.py: command.running": "datasets, which the kernel reads and writes",
     "node/instances/lxc/checkpoints.py: (logs / name).write_bytes": _OWN,
     "node/instances/lxc/checkpoints.py: open": "a descriptor of Root's",
     "node/instances/driver/handle.py: self.wait_status.read_text": _OWN,

@@ -1,0 +1,77 @@
+"""Two pools of one driver, and a volume with snapshots to copy between them."""
+
+import os
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import trio
+
+from lxdnode.drivers.storage import rsync
+from lxdnode.drivers.storage.base import BACKUP_YAML, Driver, Volume
+from lxdnode.drivers.storage.registry import find, replicas_of
+from lxdnode.drivers.storage.replicas import Replicas
+from tests.harness.requirements import require_zfs
+
+SHARED_SIZE = 8 << 20
+
+
+@asynccontextmanager
+async def replicating_pools(driver: str, directory: Path) -> AsyncIterator[list[Driver]]:
+    """Yield two loop-backed btrfs or ZFS pools."""
+    if driver == "zfs":
+        require_zfs()
+    created = []
+    try:
+        for name in ("lxdn-here", "lxdn-there"):
+            (state := directory / name).mkdir()
+            created.append(find(driver)(state, name, await find(driver)(state, name, {}).create()))
+        yield created
+    finally:
+        for pool in created:
+            await pool.delete()
+
+
+def replicas(pool: Driver) -> Replicas:
+    result = replicas_of(pool)
+    assert result is not None
+    return result
+
+
+async def create_history(pool: Driver, volumes: Sequence[Volume], size: int = SHARED_SIZE) -> None:
+    """Create snapshots and then their volume. They share a file of `size` bytes, and differ in small files."""
+    path = await pool.create_volume(volumes[-1])
+    (path / "shared").write_bytes(os.urandom(size))
+    (path / BACKUP_YAML).touch()
+    for number, volume in enumerate(volumes):
+        (path / "version").write_text(str(number))
+        os.utime(path / "version", (1e9, 1e9))
+        (path / f"only-{number}").touch()
+        if volume.kind.is_snapshot:
+            await pool.copy_volume(volumes[-1], volume)
+            (path / f"only-{number}").unlink()
+
+
+async def assert_same_files(origin: Driver, sources: Sequence[Volume], pool: Driver, copies: Sequence[Volume]) -> None:
+    """Assert that each copy in `pool` has the files of its source in `origin`, with their contents and attributes."""
+    for source, copy in zip(sources, copies, strict=True):
+        async with origin.mounted(source) as expected, pool.mounted(copy) as files:
+            assert await rsync.is_identical(expected, files), copy
+
+
+@dataclass
+class BusyGuest:
+    """A `Freezer` for a guest that writes to the file `version` just before and just after it is frozen."""
+
+    volume: Path
+    disk = None
+
+    @asynccontextmanager
+    async def __call__(self) -> AsyncIterator[None]:
+        (self.volume / "version").write_text("frozen")
+        yield
+        (self.volume / "version").write_text("too late")
+
+    async def wait_stopped(self) -> None:
+        await trio.sleep_forever()
