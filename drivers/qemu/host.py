@@ -4,6 +4,7 @@ import os
 import platform
 import re
 import shutil
+import stat
 from pathlib import Path
 from typing import Literal
 
@@ -20,11 +21,17 @@ def hypervisor() -> Hypervisor:
     """Return the best way in which this host can run virtual machines, or "" if it cannot."""
     if platform.machine() != "x86_64" or not QEMU.exists():
         return ""
+    return "kvm" if is_usable(KVM) else "emulation"
+
+
+def is_usable(device: Path) -> bool:
+    """Return whether QEMU could open a device. It does not run as root, and gets access through the device's group."""
     try:
-        os.close(os.open(KVM, os.O_RDWR | os.O_CLOEXEC))
+        os.close(os.open(device, os.O_RDWR | os.O_CLOEXEC))
+        mode = device.stat().st_mode
     except OSError:
-        return "emulation"
-    return "kvm"
+        return False
+    return bool(mode & stat.S_IRGRP and mode & stat.S_IWGRP)
 
 
 async def version() -> str:

@@ -34,7 +34,8 @@ def check_virtual_machines(context: Context) -> Iterator[Finding]:
         yield Finding(FindingType.VMS_UNAVAILABLE, "high", message, "Fix that, or move them to another member", "qemu")
     elif hypervisor != "kvm":
         message = "This member has no usable /dev/kvm, so its virtual machines run many times slower"
-        yield Finding(FindingType.VMS_EMULATED, "low", message, "Enable virtualization in the host's firmware")
+        remedy = "Enable virtualization in the host's firmware, and let the group of /dev/kvm read and write it"
+        yield Finding(FindingType.VMS_EMULATED, "low", message, remedy)
     if shutil.which("qemu-img") is None:
         message = "qemu-img is not installed, so no virtual machine can be created from an image"
         yield Finding(FindingType.VMS_UNAVAILABLE, "moderate", message, "Run: apt install qemu-utils", "qemu-img")

@@ -11,6 +11,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from lxdnode.drivers.qemu.host import KVM, is_usable
 from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.debian import CACHE, cached, debian_with_cloud_init
 from tests.harness.guest_files import compiled
@@ -76,7 +77,7 @@ def _can_open(device: str) -> bool:
 @cache
 def _has_kvm() -> bool:
     probe = "qemu-system-x86_64 -accel kvm -cpu host -nodefaults -display none -monitor stdio".split()
-    return _can_open("/dev/kvm") and not subprocess.run(probe, input=b"quit\n", capture_output=True).returncode
+    return is_usable(KVM) and not subprocess.run(probe, input=b"quit\n", capture_output=True).returncode
 
 
 def enable_vms(target: Daemon | Cluster, project: str = "default") -> str:
