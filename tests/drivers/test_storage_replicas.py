@@ -218,6 +218,25 @@ async def test_first_replication_sends_the_data_of_snapshots_once(pools: list[Dr
             assert (files / "large").read_bytes() == large
 
 
+async def test_set_id_bits_survive_a_change_of_the_owner(pools: list[Driver]) -> None:
+    """An ID shift changes all owners, and then gives each file its mode back."""
+    here, there = pools
+    path = await here.create_volume(C1)
+    modes = {"sudo": 0o4755, "with space\n": 0o2755, "plain": 0o755}
+    (path / "old").mkdir()
+    for name, mode in modes.items():
+        (path / "old" / name).touch()
+        (path / "old" / name).chmod(mode)
+    await transfer(pools, C1, "a", "")
+    for name, mode in modes.items():
+        os.chown(path / "old" / name, 1000000, 1000000)
+        (path / "old" / name).chmod(mode)
+    (path / "old").rename(path / "bin")
+    await transfer(pools, C1, "b", "a")
+    await replicas(there).promote("in", "b", C1)
+    assert {file.name: file.stat().st_mode & 0o7777 for file in (there.path(C1) / "bin").iterdir()} == modes
+
+
 async def test_replication_reverses_without_a_full_copy(pools: list[Driver]) -> None:
     data = os.urandom(LARGE)
     (await pools[0].create_volume(C1) / "large").write_bytes(data)

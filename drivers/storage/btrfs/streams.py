@@ -7,7 +7,7 @@ import json
 import struct
 import subprocess
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from contextlib import aclosing, suppress
+from contextlib import AsyncExitStack, aclosing, suppress
 from pathlib import Path
 
 import trio
@@ -17,7 +17,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.inotify import DirectoryWatch
 from lxdnode.drivers.storage import block_volume_files, disk_attributes, tar_transfer
 from lxdnode.drivers.storage.base import is_directory
-from lxdnode.drivers.storage.btrfs import default_acl, subvolumes
+from lxdnode.drivers.storage.btrfs import default_acl, set_id_bits, subvolumes
 from lxdnode.drivers.storage.btrfs.nesting import NestedSubvolume
 
 _RECEIVE = 'ulimit -v "$0" && exec btrfs receive --quiet "/place/$1"'
@@ -45,16 +45,20 @@ async def send(path: Path, base: Path | None) -> AsyncGenerator[bytes, None]:
         DriverError: Sending failed, possibly after some blocks were yielded.
     """
     acl, base_acl = await _default_acls(path, base)
-    async with command.running(*_send_command(path, base), name=f"sending {path}", stdout=subprocess.PIPE) as process:
+    sending = command.running(*_send_command(path, base), name=f"sending {path}", stdout=subprocess.PIPE)
+    async with sending as process, AsyncExitStack() as corrections:
         blocks = tar_transfer.blocks(process)
-        async with aclosing(default_acl.set_last(blocks, acl)) as corrected:
-            async for block in corrected if acl or base_acl else blocks:
-                yield bytes(block)
+        if acl or base_acl:
+            blocks = await corrections.enter_async_context(aclosing(default_acl.set_last(blocks, acl)))
+        if base:
+            blocks = await corrections.enter_async_context(aclosing(set_id_bits.restored(blocks, path)))
+        async for block in blocks:
+            yield bytes(block)
 
 
 async def save(path: Path, base: Path | None, file: Path) -> None:
     """Write the send stream of a read-only subvolume to a new file."""
-    if not any(await _default_acls(path, base)):
+    if base is None and not any(await _default_acls(path, base)):  # Such a stream needs no correction.
         await command.run(*_send_command(path, base), "-f", file)
         return
     with subvolumes.wrap_errors(f"Failed to write {file}"):
