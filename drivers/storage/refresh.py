@@ -14,14 +14,12 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import fsutil, rsync
 from lxdnode.drivers.storage.base import Driver, Volume, is_directory
-from lxdnode.drivers.storage.dir.driver import Dir
+from lxdnode.drivers.storage.dir.driver import REPLACED, Dir
 
 Transfer = Callable[[rsync.Destination], Awaitable[None]]
 """Callable that makes a destination identical to the source of a refresh, with one run of rsync."""
 _WORK = ".refresh"
 """Temporary directory in the container's volume, on a `dir` pool."""
-_REPLACED = ".replaced-"
-"""Prefix of the directories in a `dir` pool that `delete_replaced_files` deletes."""
 
 
 class Stage:
@@ -102,7 +100,7 @@ class _HardLinkStage(Stage):
         await fsutil.remove(self._work)
         if await trio.Path(self._replaced).exists():
             await trio.to_thread.run_sync(
-                _rename, self._replaced, self.driver.mount_point / f"{_REPLACED}{uuid.uuid4()}"
+                _rename, self._replaced, self.driver.mount_point / f"{REPLACED}{uuid.uuid4()}"
             )
 
 
@@ -113,7 +111,7 @@ def stage_for(driver: Driver, container: Volume, volume: Volume) -> Stage:
 
 async def delete_replaced_files(driver: Driver) -> None:
     """Delete the trees that refreshes have replaced in a `dir` pool. No container has to wait for this."""
-    for path in await trio.Path(driver.mount_point).glob(f"{_REPLACED}*"):
+    for path in await trio.Path(driver.mount_point).glob(f"{REPLACED}*"):
         await fsutil.remove(Path(path))
 
 

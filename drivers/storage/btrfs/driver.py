@@ -17,7 +17,7 @@ from lxdnode.drivers.config import is_true, parse_size, without_empty
 from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import backing_device, fsutil
+from lxdnode.drivers.storage import backing_device
 from lxdnode.drivers.storage.base import Capabilities, Driver, Freezer, Volume, loop_file_path, restrict_to_root
 from lxdnode.drivers.storage.btrfs import backing_filesystem, nesting, quotas, staging, subvolumes
 from lxdnode.drivers.storage.dir.driver import FULL_VOLUME_RATIO, Dir
@@ -142,7 +142,10 @@ class Btrfs(Dir):
         if self._is_in_directory:
             await super().delete()
             return
+        is_in_use = await self._has_foreign_files()
         await self.unmount()
+        if is_in_use:
+            return
         if self._uuid:
             await backing_filesystem.wipe(self._uuid)
         large_files.unlink(self._file)
@@ -218,19 +221,6 @@ class Btrfs(Dir):
             lambda: subvolumes.is_subvolume(source) and _snapshot_and_resume_quotas(source, target)
         )
 
-    async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
-        path = self.path(volume)
-        # No container can have these names.
-        fresh, before = (path.with_name(f".{path.name}.{name}") for name in ("fresh", "before"))
-        await self._remove(fresh)
-        if not await self._snapshot(self.path(snapshot), fresh):
-            await super().restore_volume(snapshot, volume)
-            return
-        await self._remove(before)
-        await trio.to_thread.run_sync(_replace, path, fresh, before)
-        await self._remove(before)
-        await fsutil.sync_directories(path.parent)
-
     def shares_storage_with(self, other: Driver) -> bool:
         if super().shares_storage_with(other):
             return True
@@ -255,16 +245,6 @@ class Btrfs(Dir):
 
     async def exceeds(self, volume: Volume, size: int) -> bool:
         return await quotas.measure(self.path(volume)) > size * FULL_VOLUME_RATIO
-
-
-def _replace(path: Path, fresh: Path, before: Path) -> None:
-    """Replace the subvolume at `path` with `fresh`, moving the old subvolume to `before`.
-
-    Both renames run in one thread, so that cancellation cannot separate them.
-    """
-    if path.exists():
-        subvolumes.rename(path, before)
-    subvolumes.rename(fresh, path)
 
 
 def _snapshot_and_resume_quotas(source: Path, target: Path) -> bool:

@@ -5,16 +5,18 @@ Quotas need a file system that enforces project quotas. Existing data is never o
 """
 
 import os
+import re
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 from pathlib import Path
 from typing import ClassVar, TypeVar
 
+import structlog
 import trio
 
 from lxdnode.drivers.command import run
 from lxdnode.drivers.config import is_true
-from lxdnode.drivers.errors import DriverError, InvalidSetting
+from lxdnode.drivers.errors import DriverError, InvalidSetting, RestoreRefused
 from lxdnode.drivers.linux import inode_flags, project_quota
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil
@@ -33,6 +35,7 @@ from lxdnode.drivers.storage.base import (
 )
 from lxdnode.drivers.storage.usage import Gauge, of_file_system
 
+logger = structlog.get_logger(__name__)
 T = TypeVar("T")
 _DELETE_CONCURRENCY = 4
 """Number of volumes to delete concurrently. Each deletion mostly waits for the disk."""
@@ -42,6 +45,10 @@ _POOL_ENTRIES = {
     *("buckets", "containers-snapshots", "virtual-machines", "virtual-machines-snapshots"),  # LXD's.
 }
 """What the top directory of a pool can contain, besides hidden files."""
+_IMAGE_VOLUME = re.compile(r"[0-9a-f]{64}|\..+")
+"""Matches the names in a pool's `images`: a fingerprint, or the hidden name of a replica or a temporary volume."""
+REPLACED = ".replaced-"
+"""Prefix of the directories at the top of a pool that hold the files which a refresh has replaced."""
 FULL_VOLUME_RATIO = 1.05
 """Usage, relative to the quota, that a full volume or a copy of it may have because of metadata."""
 
@@ -109,8 +116,17 @@ class Dir(Driver):
             raise DriverError(f'The source "{self.source}" is not a directory')
 
     async def delete(self) -> None:
+        is_in_use = await self._has_foreign_files()
         await self.unmount()
-        await self._remove(self.source)
+        if not is_in_use:
+            await self._remove(self.source)
+
+    async def _has_foreign_files(self) -> bool:
+        """Return whether a mounted pool has files of another program, and log them. The pool's data is then kept."""
+        foreign = await trio.to_thread.run_sync(_foreign_files, self.mount_point) if self.is_mounted else []
+        if foreign:
+            logger.warning("keeping storage pool data on disk: it has other files", pool=self.pool, files=foreign[:10])
+        return bool(foreign)
 
     async def _make(self, path: Path) -> None:
         """Create the directory of the pool or of a volume."""
@@ -209,7 +225,21 @@ class Dir(Driver):
         return path
 
     async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
-        await fsutil.restore(self.path(snapshot), self.path(volume), limit=self.config.get("rsync.bwlimit", ""))
+        path = self.path(volume)
+        # No volume can have these names.
+        fresh = Volume(volume.kind, f".{volume.name}.fresh")
+        before = path.with_name(f".{volume.name}.before")
+        await trio.to_thread.run_sync(_undo_half_replacement, path, before)
+        try:
+            await trio.to_thread.run_sync(fsutil.require_no_mounts, path)
+            await self._remove(before)
+            await self._remove(self.path(fresh))
+            await self.copy_volume(snapshot, fresh)
+        except (DriverError, OSError) as error:
+            raise RestoreRefused(f"Cannot replace the files of {volume}, which are unchanged: {error}") from error
+        await trio.to_thread.run_sync(_replace, path, self.path(fresh), before)
+        await fsutil.sync_directories(path.parent)
+        await self._remove(before)
 
     async def delete_volume(self, volume: Volume) -> None:
         await self.delete_volumes([volume])
@@ -269,6 +299,38 @@ class Dir(Driver):
 
     async def exceeds(self, volume: Volume, size: int) -> bool:
         return (await self.usage(volume) or 0) > size * FULL_VOLUME_RATIO
+
+
+def _foreign_files(pool: Path) -> list[str]:
+    """Return the paths in a pool, relative to it, that lxd-node and LXD never create.
+
+    Unknown instance and custom volumes are not included, because those are listed as orphaned volumes.
+    """
+    images = pool / DIRECTORIES[Kind.IMAGE][0]
+    foreign = [path for path in pool.iterdir() if not (path.name in _POOL_ENTRIES or path.name.startswith(REPLACED))]
+    if images.is_dir():
+        foreign += [path for path in images.iterdir() if not _IMAGE_VOLUME.fullmatch(path.name)]
+    return sorted(str(path.relative_to(pool)) for path in foreign)
+
+
+def _replace(path: Path, fresh: Path, before: Path) -> None:
+    """Replace the volume at `path` with `fresh`, moving the old volume to `before`.
+
+    Both renames run in one thread, so that cancellation cannot separate them.
+    """
+    try:
+        if path.exists():
+            _rename(path, before)
+        _rename(fresh, path)
+    except OSError as error:
+        _undo_half_replacement(path, before)
+        raise DriverError(f"Failed to replace {path}: {error.strerror}") from None
+
+
+def _undo_half_replacement(path: Path, before: Path) -> None:
+    """Put the old volume back if `_replace` was interrupted between its two renames."""
+    if before.exists() and not path.exists():
+        _rename(before, path)
 
 
 def _rename(path: Path, new: Path) -> None:
