@@ -194,6 +194,9 @@ class ImageContent:
 class Driver(ABC):
     """Manages one storage pool on this host. Methods raise `DriverError` on failure.
 
+    Every driver follows three rules, which drivers/DESIGN.md explains: a copy equals its source, an operation that
+    fails has changed nothing, and objects that other programs have added to the storage are left alone.
+
     Changes are on disk when a method returns, so database records that refer to them stay valid after a power loss.
     `create` and `delete` are idempotent and can be retried after a crash.
 
@@ -321,11 +324,15 @@ class Driver(ABC):
 
     @abstractmethod
     async def delete(self) -> None:
-        """Delete the pool and its contents. A shared pool is kept while it has volumes, which may belong to others."""
+        """Delete the pool and its own contents. A shared pool is kept while it has volumes, which may belong to others."""
 
     @abstractmethod
     async def mount(self) -> None:
         """Mount an existing pool if it is not mounted. Volumes of a shared pool are activated by `activate`."""
+
+    async def is_encrypted(self) -> bool:
+        """Return whether the storage system encrypts a mounted pool. Encryption of the disk below is not detected."""
+        return False
 
     async def grow(self) -> None:  # noqa: B027  # Some pools are never loop-backed.
         """Grow a mounted, loop-backed pool to its configured `size`."""

@@ -112,6 +112,9 @@ class Zfs(RecoverableDriver):
             return f'Storage pool "{self.pool}" is suspended after I/O errors. Repair its disks, then run "zpool clear"'
         return ""
 
+    async def is_encrypted(self) -> bool:
+        return await get(self._backing.dataset, "encryption") != ["off"]
+
     async def resources(self) -> Resources:
         used, available = await get(self._backing.dataset, "used", "available")
         return Resources(int(used), int(used) + int(available))
