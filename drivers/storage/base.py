@@ -324,7 +324,7 @@ class Driver(ABC):
 
     @abstractmethod
     async def delete(self) -> None:
-        """Delete the pool and its own contents. A shared pool is kept while it has volumes, which may belong to others."""
+        """Delete the pool and its own contents. A shared pool is kept while it has volumes, which may be in use."""
 
     @abstractmethod
     async def mount(self) -> None:

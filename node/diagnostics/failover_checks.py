@@ -11,7 +11,8 @@ from lxdnode.node.failover.leftovers import Located
 from lxdnode.node.failover.manager import Failover
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.records.failover import FAILING_OVER, LEASES
-from lxdnode.node.records.instances import INSTANCES, expand
+from lxdnode.node.records.instance_keys import FAILOVER_STANDBY
+from lxdnode.node.records.instances import INSTANCES, Expanded, expand
 from lxdnode.node.records.lifecycle_events import url
 from lxdnode.node.records.projects import qualify
 
@@ -43,6 +44,8 @@ def _instances(context: Context, failover: Failover) -> Iterator[Finding]:
     for id in sorted(id for id in {*own, *stranded, *failing} - passing if view.get(INSTANCES, id)):
         instance = expand(view, id)
         current, errors = status.status_of(view, instance, context.require_daemon().node.members), failover.errors(id)
+        if current.unencrypted_pool and id in own:
+            yield _unencrypted_replica(instance, current)
         if current.message == status.NO_REPLICA and id not in stranded and failover.awaits_replica(id):
             continue  # Its first replication is running, and the user has nothing to fix.
         if current.status == "Degraded" and id in own:
@@ -63,6 +66,18 @@ def _instances(context: Context, failover: Failover) -> Iterator[Finding]:
             cluster_wide=id not in own and not errors,
             is_outage=id in stranded and failover_policy.should_run(instance),
         )
+
+
+def _unencrypted_replica(instance: Expanded, current: status.FailoverStatus) -> Finding:
+    return Finding(
+        FindingType.REPLICA_NOT_ENCRYPTED,
+        "moderate",
+        f'The replica of instance "{instance.qualified_name}" is stored in plain text on {current.standby}, although '
+        f'pool "{current.unencrypted_pool}" is encrypted on {current.location}',
+        f"Encrypt that pool on {current.standby} too, or name an encrypted member in {FAILOVER_STANDBY}",
+        instance.qualified_name,
+        url("instances", instance.name, project=instance.project),
+    )
 
 
 def _choice_remedy(current: status.FailoverStatus) -> str:

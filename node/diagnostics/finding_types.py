@@ -92,6 +92,7 @@ class FindingType(StrEnum):
     # Failover
     CANNOT_FAIL_OVER = "Instance cannot fail over"
     REPLICA_OUT_OF_DATE = "Replica is out of date"
+    REPLICA_NOT_ENCRYPTED = "Replica is not encrypted"
     FAILOVER_ERROR = "Failover error"
     LEASE_PROBLEM = "Lease or watchdog problem"
     FAILED_OVER = "Instance has failed over"

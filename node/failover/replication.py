@@ -23,7 +23,7 @@ from lxdnode.node.errors import Invalid, NodeError, Unavailable
 from lxdnode.node.failover import db, freshness, status
 from lxdnode.node.failover.change_detection import ChangeDetector
 from lxdnode.node.http.connection import ConnectionBroken
-from lxdnode.node.instances import failover_policy, intents
+from lxdnode.node.instances import failover_policy, groups, intents
 from lxdnode.node.instances.lifecycle.inflight import Sender
 from lxdnode.node.instances.placement import placement, placement_groups
 from lxdnode.node.instances.running.freeze import freezer_for
@@ -542,7 +542,8 @@ def _returned_standby(view: View, instance: Expanded, candidates: Set[int]) -> i
 
 
 def _preferred_standbys(view: View, instance: Expanded, candidates: Set[int], *, has_standby: bool) -> set[int]:
-    """Return the candidates on which an instance would follow its placement group best if its member failed."""
+    """Return the candidates that would encrypt an instance's data, and of those the best for its placement group."""
+    candidates = _encrypting_standbys(view, instance, candidates) or candidates
     if (group := placement_groups.find(view, instance.project, instance.config)) is None:
         return set(candidates)
     peers = Counter[int]()
@@ -555,6 +556,16 @@ def _preferred_standbys(view: View, instance: Expanded, candidates: Set[int], *,
     workload = failover_policy.workload(instance)
     scheduled = [number for number in candidates if not placement.unscheduled_for(view, number, workload)]
     return set(placement_groups.best_members(group, peers, scheduled or candidates))
+
+
+def _encrypting_standbys(view: View, instance: Expanded, candidates: Set[int]) -> set[int]:
+    """Return the candidates that would encrypt an instance's replica if only some would, or else an empty set."""
+    group = groups.of(view, instance)
+    others = {number for number in candidates if failover_policy.unencrypted_pool(view, group, number)}
+    if not others:
+        return set()
+    workload = failover_policy.workload(instance)
+    return {number for number in candidates - others if not placement.unscheduled_for(view, number, workload)}
 
 
 def _standby_of(view: View, group: Iterable[Expanded]) -> int | None:

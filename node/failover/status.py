@@ -58,6 +58,7 @@ class FailoverStatus(msgspec.Struct):
         message: Why it is not `Protected`, or that slow transfers lengthen its interval.
         group: The other instances that share local volumes with it, and so fail over with it.
         standby: The member that has or receives the replica. It is "" on shared storage.
+        unencrypted_pool: A pool that is encrypted on the instance's member, but not on the standby, or "".
         replica_taken_at: When the newest complete replica was last known to have all writes, or null. It advances
             without a transfer while the instance does not change.
         replica_age: Seconds since then: the writes that a failover would lose now.
@@ -77,6 +78,7 @@ class FailoverStatus(msgspec.Struct):
     message: str = ""
     group: list[str] = []
     standby: str = ""
+    unencrypted_pool: str = ""
     replica_taken_at: datetime | None = None
     replica_age: int | None = None
     replica_interval: int | None = None
@@ -113,6 +115,7 @@ def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatu
     complete = [found for found in replicas if found.is_usable]
     for found in (complete or replicas)[:1]:
         status.standby = name_of(view, found.member)
+        status.unencrypted_pool = failover_policy.unencrypted_pool(view, group, found.member)
     for found in complete[:1]:
         _describe_replica(status, group, found.replica, freshness.report_of(members, owner))
     if past := view.get(FAILOVERS, instance.id):

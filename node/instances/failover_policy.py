@@ -64,6 +64,20 @@ def pools_of(instance: Expanded) -> set[str]:
     return {instance.record.pool, *(disk["pool"] for disk in filter(attaches_volume, instance.devices.values()))}
 
 
+def unencrypted_pool(view: View, group: list[Expanded], standby: int) -> str:
+    """Return a pool of a group's instances that is encrypted on their member but not on a standby, or ""."""
+
+    def find() -> str:
+        owner = group[0].record.member
+        for name in sorted({name for instance in group for name in pools_of(instance)}):
+            pool = view.get(POOLS, view.find(POOLS.kind, name) or "")
+            if pool and pool.member_state(owner).is_encrypted and not pool.member_state(standby).is_encrypted:
+                return name
+        return ""
+
+    return groups.once(view, group, (unencrypted_pool, standby), find)
+
+
 def failed_pool(instance: Expanded, members: Members, member: int) -> str:
     """Return the name of a pool that an instance needs and that has failed on a member, or ""."""
     return min(pools_of(instance).intersection(members.failed_pools(member)), default="")

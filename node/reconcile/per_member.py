@@ -64,6 +64,10 @@ class ResourceReconciler(ABC, Generic[D]):
     async def remove_from_host(self, record: D) -> None:
         """Remove a resource from this host, if it exists."""
 
+    async def is_encrypted(self, record: D) -> bool:
+        """Return whether a resource that exists on this host is encrypted here. Only a pool can be."""
+        return False
+
     def reconcilers(self) -> list[Reconciler]:
         """Return the reconcilers that the daemon runs for this resource type."""
         return [Reconciler("apply the configuration of", self._resource_type.table.name, self._ids, self.reconcile)]
@@ -111,6 +115,9 @@ class ResourceReconciler(ABC, Generic[D]):
             self._check_name_released(id, record)
             await self._node.watermark.advance()
             config = await self.ensure_on_host(record)
+            created = MemberState(state="created", config=config, seen=record.version)
+            applied = msgspec.structs.replace(record, parts=record.parts | {str(self._node.member): created})
+            created = msgspec.structs.replace(created, is_encrypted=await self.is_encrypted(applied))
         except Exception as error:
             # The waiting request must learn of any failure. The reconcile loop logs unexpected ones.
             self._applied_versions.pop(id, None)
@@ -125,7 +132,7 @@ class ResourceReconciler(ABC, Generic[D]):
         self._applied_versions[id] = record.version
         if part.state != "created":
             self._created_by_join.add(id)
-        await self._report(id, MemberState(state="created", config=config, seen=record.version))
+        await self._report(id, created)
 
     def _check_name_released(self, id: str, record: D) -> None:
         """Raise DriverError while a deleted network or pool with the same name still exists on this member."""

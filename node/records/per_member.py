@@ -32,6 +32,7 @@ class MemberState(Record, frozen=True):
         config: The member-specific configuration keys.
         seen: The resource version that the member last tried to apply.
         is_invalid: Whether `reason` blames a configured value, and not the host.
+        is_encrypted: Whether the storage system encrypts the member's part of a pool.
     """
 
     state: MemberStatus = "pending"
@@ -39,6 +40,7 @@ class MemberState(Record, frozen=True):
     config: dict[str, str] = {}
     seen: int = 0
     is_invalid: bool = False
+    is_encrypted: bool = False
 
 
 class PreviousConfig(Record, frozen=True):

@@ -66,6 +66,9 @@ class Pools(ResourceReconciler[Pool]):
             await trio.to_thread.run_sync(recovery_files.convert_lxd_layout, pool.mount_point, record)
         return NOUN.keys.member_keys(config)
 
+    async def is_encrypted(self, record: Pool) -> bool:
+        return await self.driver_of(record).is_encrypted()
+
     @contextmanager
     def using(self, name: str, work: str) -> Iterator[None]:
         """Have a pool's deletion interrupt and await the block, which uses temporary volumes that have no record.
