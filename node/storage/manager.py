@@ -23,11 +23,11 @@ from lxdnode.node.migration_protocol.session import Sink
 from lxdnode.node.projects import limits, trash
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.records.images import IMAGES, image_group
-from lxdnode.node.records.instances import Instance
+from lxdnode.node.records.instances import Expanded, Instance
 from lxdnode.node.records.projects import qualify, split_qualified
 from lxdnode.node.records.storage import KIND, POOLS, VOLUMES, Pool, to_driver_volume
 from lxdnode.node.state import Node
-from lxdnode.node.storage import backup_db, transfer, volumes_db
+from lxdnode.node.storage import backup_db, disks, transfer, volumes_db
 from lxdnode.node.storage.daemon_storage import DaemonStorage
 from lxdnode.node.storage.image_volumes import ImageVolumes
 from lxdnode.node.storage.import_checks import CheckpointValidator
@@ -372,6 +372,21 @@ class Storage(Pools):
     async def make_ready(self, pool: str, name: str) -> None:
         """Activate an instance's root volume before a start, if it is not already active."""
         await self.driver(pool).activate(Volume(Kind.CONTAINER, name))
+
+    async def prepare_start(self, instance: Expanded) -> None:
+        """Activate all volumes of an instance: its root volume, and its local and shared custom volumes.
+
+        A volume may have been unavailable when its pool was mounted, or have become read-only while the pool was full.
+        """
+        await self.make_ready(instance.record.pool, instance.qualified_name)
+        for disk in disks.local(self._node.store.view(), instance):
+            if self._node.locks.holder(disk.volume):  # A restore or a resize may have unmounted it on purpose.
+                continue
+            async with self._node.locks.hold_briefly(disk.volume):
+                pool, volume = volumes_db.locate(self._node.store.view(), disk.volume)
+                if volume.phase == "created":
+                    await self.driver(pool).activate(to_driver_volume(volume))
+        await self.shared.acquire_custom_volumes(instance.project, instance.devices)
 
 
 def _live_pools(view: View) -> list[tuple[str, Pool]]:

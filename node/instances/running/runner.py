@@ -383,8 +383,7 @@ class Runner:
     async def _prepare_host(self, instance: Expanded) -> None:
         """Prepare the host for an instance start. None of this needs a rollback if the start fails."""
         self._maas.schedule_sync(instance)  # Do not wait for MAAS: it may be running in one of the instances.
-        await self._storage.make_ready(instance.record.pool, instance.qualified_name)
-        await self._storage.shared.acquire_custom_volumes(instance.project, instance.devices)
+        await self._storage.prepare_start(instance)
         await self._networks.prepare_nics(instance)
         await trio.to_thread.run_sync(self.paths(instance.qualified_name).create_directories)
 

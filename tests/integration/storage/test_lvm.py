@@ -98,6 +98,25 @@ def test_volume_is_mounted_with_its_options(pool: Daemon) -> None:
     pool.delete(f"{volumes}/renamed")
 
 
+def test_custom_volume_is_writable_again_after_its_full_pool_has_grown(server: Daemon, fingerprint: str) -> None:
+    require_thin_pools()
+    with temporary_pool(server, "thin", "lvm", {"size": "128MiB", "volume.size": "1GiB"}):
+        server.post(f"{POOL}/volumes/custom", {"name": "data"})
+        create(server, "thin", "c1", fingerprint)
+        server.patch(C1, {"devices": {"data": {"type": "disk", "pool": "thin", "source": "data", "path": "/data"}}})
+        start(server)
+        assert run(server, "sh", "-c", "echo kept > /data/note && sync") == 0
+        assert run(server, "dd", "if=/dev/zero", "of=/data/large", "bs=1M", "count=200", "conv=fsync") != 0
+        write_directories = "for n in $(seq 50); do mkdir /data/$n && sync /data/$n || exit; done"
+        assert run(server, "sh", "-c", write_directories) != 0, "the file system has not failed"
+        server.patch(POOL, {"config": {"size": "512MiB"}})
+        server.put(f"{C1}/state", {"action": "restart", "force": True})
+        assert run(server, "sh", "-c", "grep kept /data/note && echo more >> /data/note && sync /data/note") == 0
+        server.put(f"{C1}/state", {"action": "stop", "force": True})
+        server.delete(C1)
+        server.delete(f"{POOL}/volumes/custom/data")
+
+
 def test_restore_keeps_mount_options(pool: Daemon, fingerprint: str) -> None:
     create(pool, "thin", "c1", fingerprint)
     pool.post(f"{C1}/snapshots", {"name": "s1"})
