@@ -234,10 +234,13 @@ class Dir(Driver):
             await trio.to_thread.run_sync(fsutil.require_no_mounts, path)
             await self._remove(before)
             await self._remove(self.path(fresh))
-            await self.copy_volume(snapshot, fresh)
+            async with Rollback() as undo:
+                await self.copy_volume(snapshot, fresh)
+                undo.add(f"remove {fresh}", self._remove, self.path(fresh))
+                await trio.to_thread.run_sync(_replace, path, self.path(fresh), before)
         except (DriverError, OSError) as error:
+            await trio.to_thread.run_sync(_undo_half_replacement, path, before)
             raise RestoreRefused(f"Cannot replace the files of {volume}, which are unchanged: {error}") from error
-        await trio.to_thread.run_sync(_replace, path, self.path(fresh), before)
         await fsutil.sync_directories(path.parent)
         await self._remove(before)
 
@@ -318,13 +321,9 @@ def _replace(path: Path, fresh: Path, before: Path) -> None:
 
     Both renames run in one thread, so that cancellation cannot separate them.
     """
-    try:
-        if path.exists():
-            _rename(path, before)
-        _rename(fresh, path)
-    except OSError as error:
-        _undo_half_replacement(path, before)
-        raise DriverError(f"Failed to replace {path}: {error.strerror}") from None
+    if path.exists():
+        _rename(path, before)
+    _rename(fresh, path)
 
 
 def _undo_half_replacement(path: Path, before: Path) -> None:

@@ -40,6 +40,14 @@ def test_root_disk_and_volume_are_limited(pool: Daemon, fingerprint: str) -> Non
     pool.lxc("storage", "volume", "attach", "limited", "data", "c1", "/mnt")
     start(pool)
     assert not can_write("/large") and not can_write("/mnt/large")
+    pool.lxc("stop", "--force", "c1")
+    pool.lxc("snapshot", "c1", "limited")
+    pool.lxc("restore", "c1", "limited")
+    pool.lxc("delete", "c1/limited")
+    pool.lxc("storage", "volume", "snapshot", "limited", "data", "limited")
+    pool.lxc("storage", "volume", "restore", "limited", "data", "limited")
+    start(pool)
+    assert not can_write("/large") and not can_write("/mnt/large"), "a restore has lost the limit"
     assert 0 < pool.get(f"{C1}/state")["disk"]["root"]["usage"] < 20 << 20
     assert pool.get(f"{C1}/state")["disk"]["root"]["total"] == 20 << 20
     pool.lxc("config", "device", "set", "c1", "root", "size=60MiB")

@@ -4,6 +4,7 @@ import json
 import os
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from datetime import datetime, timedelta
 from pathlib import Path
 
@@ -11,6 +12,9 @@ import pytest
 
 from tests.harness.daemons import ApiError, Cluster, within
 from tests.harness.namespaces import run
+from tests.harness.programs import patched_daemon
+from tests.harness.programs.pools import fail_restores
+from tests.harness.servers import BRIDGE, POOL, PREFIX, PROFILE
 
 pytestmark = pytest.mark.slow
 
@@ -53,6 +57,27 @@ class Pool:
             output.append((self.path(volume, member) / "state").read_text().strip())
             assert output[-1] == one["config"]["user.state"] == one["description"]
         return output
+
+
+@pytest.fixture(scope="module")
+def cluster(directory: Path) -> Iterator[Cluster]:
+    created = Cluster(directory / "c", 3, PREFIX + "c")
+    created[2].program = patched_daemon(fail_restores)
+    try:
+        yield created.start().form(storage_pools=[POOL], networks=[BRIDGE], profiles=[PROFILE])
+    finally:
+        created.stop()
+
+
+@contextmanager
+def failing_restores(pool: Pool) -> Iterator[None]:
+    """Let the restores on m2 fail during the block, in a way that may have left the volume partly restored."""
+    flag = Path(f"{pool.cluster[2].directory}.restore")
+    flag.touch()
+    try:
+        yield
+    finally:
+        flag.unlink()
 
 
 @pytest.fixture(scope="module")
@@ -233,8 +258,8 @@ def user(pool: Pool, cluster_fingerprint: str) -> Iterator[str]:
 @pytest.mark.parametrize("pool", ["dir"], indirect=True)
 def test_half_refreshed_volume_cannot_be_used(pool: Pool, user: str) -> None:
     pool.copy("v/older", "default/w")
-    with pool.cluster[2].read_only(pool.path()):
-        with pytest.raises(ApiError, match="rsync"):
+    with failing_restores(pool):
+        with pytest.raises(ApiError, match="the disk has failed"):
             pool.api.post(f"{pool.url}?target=m2", {"name": "v", "source": {"name": "w", "refresh": True}})
         assert b"is being restored" in pool.api.lxc("start", user, check=False).stderr
         with pytest.raises(ApiError, match="partly restored"):
@@ -246,16 +271,22 @@ def test_half_refreshed_volume_cannot_be_used(pool: Pool, user: str) -> None:
     pool.api.lxc("start", user)
 
 
+def test_restore_that_cannot_replace_the_volume_leaves_it_unchanged_and_usable(pool: Pool) -> None:
+    with pool.cluster[2].read_only(pool.path()), pytest.raises(ApiError, match="which are unchanged"):
+        pool.api.put(f"{pool.url}/v", {"restore": "older"})
+    assert pool.states("v") == ["now", "older", "newer"]
+
+
 @pytest.mark.release
 @pytest.mark.parametrize("pool", ["dir"], indirect=True)
 def test_new_restore_supersedes_failed_one(pool: Pool) -> None:
     pool.keep("newest")
-    with pool.cluster[2].read_only(pool.path()):
-        with pytest.raises(ApiError, match="rsync"):
+    with failing_restores(pool):
+        with pytest.raises(ApiError, match="the disk has failed"):
             pool.api.put(f"{pool.url}/v", {"restore": "older"})
         with pytest.raises(ApiError, match="is being restored"):
             pool.api.delete(f"{pool.url}/v/snapshots/older")
-        pool.do("restore", "v", "newest")
+    pool.do("restore", "v", "newest")
     assert pool.states("v") == ["newest", "older", "newer", "newest"]
 
 
