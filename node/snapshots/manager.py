@@ -270,10 +270,6 @@ class Snapshots:
         view = self._node.store.view()
         owner, snapshot = self._get_instance(instance), snapshot_db.get(view, instance, id)
         lost = self._snapshots_destroyed_by_restore(instance, owner, id)
-        await self._volumes.restore(owner.pool, owner.qualified_name, snapshot.name, owner.volume)
-        await self._node.local_state.delete(SHIFTS, instance)
-        if not stateful:
-            await self._instances.runner.checkpoint_store.delete(instance)
 
         def write(tx: Tx) -> None:
             # That report describes the previous files and their ID map.
@@ -282,11 +278,18 @@ class Snapshots:
             instance_db.restore_snapshot(tx, instance, id, self._instances.host, stateful=stateful)
 
         request = f"restore snapshot {owner.qualified_name}/{snapshot.name}"
-        # Their data is gone, so no record may list them as available. One transaction cannot hold many.
-        for newer in lost:
-            mark_deleting = partial(snapshot_db.mark_deleting, instance=instance, id=newer)
-            await self._node.store.transact_until_committed(mark_deleting, requestor=requestor, request=request)
-        await self._node.store.transact_until_committed(write, requestor=requestor, request=request)
+        async with Rollback() as undo:
+            # On `dir` and btrfs, the restored files are a new volume that lacks the present quota.
+            undo.add("apply the quota", self._instances.root_volumes.apply_quota, expand(view, instance))
+            await self._volumes.restore(owner.pool, owner.qualified_name, snapshot.name, owner.volume)
+            await self._node.local_state.delete(SHIFTS, instance)
+            if not stateful:
+                await self._instances.runner.checkpoint_store.delete(instance)
+            # Their data is gone, so no record may list them as available. One transaction cannot hold many.
+            for newer in lost:
+                mark_deleting = partial(snapshot_db.mark_deleting, instance=instance, id=newer)
+                await self._node.store.transact_until_committed(mark_deleting, requestor=requestor, request=request)
+            await self._node.store.transact_until_committed(write, requestor=requestor, request=request)
         after = expand(self._node.store.view(), instance)
         self._maas.schedule_sync(after, expand(view, instance))
         await self._instances.root_volumes.apply_quota(after)

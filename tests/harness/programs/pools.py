@@ -1,20 +1,26 @@
 """Patches that give a `dir` or btrfs pool the behaviour of drivers that only the lab has."""
 
+from functools import partial
+
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.btrfs.driver import Btrfs
 from lxdnode.drivers.storage.dir.driver import Dir
-from tests.harness.programs.steps import before, flag
+from tests.harness.programs.steps import after, before, flag
 
 
 def fail_restores() -> None:
-    """Let restores fail while the flag `restore` exists, without the promise that the volume is unchanged."""
+    """Let restores fail, without the promise that the volume is unchanged.
 
-    async def fail(*_args: object) -> None:
-        if flag("restore").exists():
+    They fail at the beginning while the flag `restore` exists, and at the end while the flag `restored` exists.
+    """
+
+    async def fail(name: str, *_args: object) -> None:
+        if flag(name).exists():
             raise DriverError("the disk has failed")
 
-    Dir.restore_volume = before(Dir.restore_volume, fail)
+    Dir.restore_volume = before(Dir.restore_volume, partial(fail, "restore"))
+    Dir.restore_volume = after(Dir.restore_volume, partial(fail, "restored"))
 
 
 def report_encryption() -> None:

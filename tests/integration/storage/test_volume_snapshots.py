@@ -70,9 +70,9 @@ def cluster(directory: Path) -> Iterator[Cluster]:
 
 
 @contextmanager
-def failing_restores(pool: Pool) -> Iterator[None]:
+def failing_restores(pool: Pool, step: str = "restore") -> Iterator[None]:
     """Let the restores on m2 fail during the block, in a way that may have left the volume partly restored."""
-    flag = Path(f"{pool.cluster[2].directory}.restore")
+    flag = Path(f"{pool.cluster[2].directory}.{step}")
     flag.touch()
     try:
         yield
@@ -241,6 +241,21 @@ def test_restored_volume_keeps_quota_and_reports_usage(pool: Pool) -> None:
     assert "Usage: 8.0" in pool.do("info", "v")
     with pytest.raises(OSError, match="Disk quota exceeded"):
         (pool.path() / "more").write_bytes(os.urandom(LARGE))
+
+
+@pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
+def test_instance_keeps_its_quota_if_a_restore_fails_after_the_swap(pool: Pool, cluster_fingerprint: str) -> None:
+    pool.api.lxc("init", cluster_fingerprint, "limited", "--storage", pool.name, "--target", "m2")
+    try:
+        pool.api.lxc("snapshot", "limited", "s1")
+        pool.api.lxc("config", "device", "set", "limited", "root", "size=12MiB")
+        with failing_restores(pool, "restored"):
+            assert b"the disk has failed" in pool.api.lxc("restore", "limited", "s1", check=False).stderr
+        files = pool.cluster[2].mounted / "storage-pools" / pool.name / "containers/limited"
+        with pytest.raises(OSError, match="Disk quota exceeded"):
+            (files / "large").write_bytes(os.urandom(2 * LARGE))
+    finally:
+        pool.api.lxc("delete", "limited")
 
 
 @pytest.fixture
