@@ -450,7 +450,7 @@ class Driver(ABC):
         """Return `target` with the configuration that it needs to hold a file-by-file copy of `source`."""
         return target
 
-    async def check_restore(  # noqa: B027  # Only ZFS refuses.
+    async def check_restore(  # noqa: B027  # Not every driver refuses.
         self, snapshot: Volume, volume: Volume, size: int, deleted: Collection[Volume], *, keeps_old: bool = False
     ) -> None:
         """Raise `RestoreRefused` if a restore, refresh or rebuild must not begin.

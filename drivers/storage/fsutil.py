@@ -4,9 +4,11 @@ A running container may change a tree concurrently, so cp, rsync and find run in
 """
 
 import errno
+import fcntl
 import os
 import re
 import subprocess
+import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
@@ -32,6 +34,7 @@ them.
 _LIST_FIRST = "--no-inc-recursive"
 """Avoids copying a file again that already exists under another hard link."""
 _CP_OPTIONS = ("-dR", "--preserve=mode,ownership,timestamps,links,xattr", "--reflink=auto")
+_FICLONE = 0x40049409
 _SLEEP = ("clock_nanosleep",)
 """Blocked for rsync, which otherwise sleeps twice for 20 ms before checking that its children have exited. `--bwlimit`
 uses a different system call.
@@ -323,6 +326,25 @@ async def size(path: Path, *, changed_since: float = 0.0) -> int:
             *lines, rest = (rest + data).split(b"\n")
             total += sum(map(int, lines))
     return total
+
+
+async def allocated_size(path: Path) -> int:
+    """Return the bytes that a tree occupies on disk. Holes do not count, and hard links count once."""
+    argv = ("du", "--summarize", "--block-size=1", "/tree")
+    async with sandbox.running(*argv, name="du", reads={"/tree": path}, stdout=subprocess.PIPE, allowed=(0, 1)) as du:
+        assert du.stdout is not None
+        output = b"".join([data async for data in du.stdout])
+    return int(output.partition(b"\t")[0] or 0)
+
+
+def supports_reflinks(directory: Path) -> bool:
+    """Return whether copies of files in a directory's file system can share their blocks. Blocks briefly."""
+    try:
+        with tempfile.TemporaryFile(dir=directory) as source, tempfile.TemporaryFile(dir=directory) as target:
+            fcntl.ioctl(target, _FICLONE, source.fileno())
+    except OSError:
+        return False
+    return True
 
 
 async def sync(*paths: Path) -> None:

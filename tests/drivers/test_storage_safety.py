@@ -6,13 +6,13 @@ that fill up, and storage that is shared with other programs.
 
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import pytest
 
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.storage import block_volume_files, fsutil
 from lxdnode.drivers.storage.base import Driver, Kind, Volume
 from lxdnode.drivers.storage.registry import REPLICATING
@@ -276,6 +276,22 @@ async def test_operation_in_a_pool_that_fills_leaves_old_or_new_contents(
             await pool.delete_volume(COPY)
             expected.pop(COPY, None)
         assert "copy from another pool" in failures, "the pool did not fill"
+
+
+@pytest.mark.parametrize(("file_system", "needs_room"), [("ext4", True), ("btrfs", False)])
+async def test_dir_refuses_a_restore_in_advance_if_the_copy_does_not_fit(
+    file_system: str, needs_room: bool, tmp_path: Path
+) -> None:
+    with mounted_file_system(tmp_path, file_system, 128 * MIB) as top:
+        async with created_pool(tmp_path, "lxdn-small", "dir", {"source": str(top / "pool")}) as pool:
+            expected = await add_volumes(pool)
+            async with nearly_full(pool, room=8 * MIB):
+                with pytest.raises(RestoreRefused, match="Free some space") if needs_room else nullcontext():
+                    await pool.check_restore(SNAPSHOT, DATA, 0, ())
+            async with nearly_full(pool, room=16 * MIB):
+                await pool.check_restore(SNAPSHOT, DATA, 0, ())
+                await pool.restore_volume(SNAPSHOT, DATA)
+            assert await read(pool, DATA) == expected[SNAPSHOT]
 
 
 # We touch only what is ours.

@@ -6,7 +6,7 @@ Quotas need a file system that enforces project quotas. Existing data is never o
 
 import os
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import cached_property, partial
 from pathlib import Path
 from typing import ClassVar, TypeVar
@@ -15,7 +15,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.command import run
-from lxdnode.drivers.config import is_true
+from lxdnode.drivers.config import format_size, is_true
 from lxdnode.drivers.errors import DriverError, InvalidSetting, RestoreRefused
 from lxdnode.drivers.linux import inode_flags, project_quota
 from lxdnode.drivers.rollback import Rollback
@@ -223,6 +223,26 @@ class Dir(Driver):
         if path.exists():
             raise DriverError(f"Cannot create {volume}: {path} already exists")
         return path
+
+    async def check_restore(
+        self, snapshot: Volume, volume: Volume, size: int, deleted: Collection[Volume], *, keeps_old: bool = False
+    ) -> None:
+        # An instance's refresh makes no copy, and its restore is dropped if the copy fails.
+        if self.clones_volumes or volume.kind is not Kind.CUSTOM:
+            return
+        space = await trio.to_thread.run_sync(os.statvfs, self.mount_point)
+        free = space.f_bfree * space.f_frsize
+        if space.f_bfree > space.f_blocks // 2:  # A copy of everything fits, so there is no need to measure.
+            return
+        is_copied_by_cp = self.config.get("rsync.bwlimit", "") in ("", "0")
+        if is_copied_by_cp and await trio.to_thread.run_sync(fsutil.supports_reflinks, self.mount_point):
+            return
+        needed = await fsutil.allocated_size(self.path(snapshot))
+        if needed > free:
+            raise RestoreRefused(
+                f"Cannot replace the files of {volume}: they are kept until a copy of {format_size(needed)} is "
+                f'complete, and storage pool "{self.pool}" has {format_size(free)} free. Free some space first'
+            )
 
     async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
         path = self.path(volume)
