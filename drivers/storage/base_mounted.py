@@ -8,7 +8,7 @@ import os
 import re
 from abc import abstractmethod
 from collections import defaultdict
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 
@@ -29,10 +29,10 @@ _mount_locks: defaultdict[Path, trio.Semaphore] = defaultdict(lambda: trio.Semap
 """Serializes access to each snapshot or image. A semaphore, because an aborted stream is closed by another task."""
 _initialized_pools: set[Path] = set()
 """Pools whose volumes this process has mounted. A previous daemon may have left that half done."""
-
-
-_RESTORE_TEMP = re.compile(r"\..*\.fresh")
-"""Matches the temporary volumes of restores. No container can have such a name."""
+_activation_locks: defaultdict[Path, trio.Semaphore] = defaultdict(lambda: trio.Semaphore(1))
+"""Keeps a volume from being activated while an operation needs it unmounted."""
+_SWAP_NAME = re.compile(r"\.(.+)\.(?:fresh|old)")
+"""Matches the temporary volumes of `_replacing`. No project or instance has a name that starts with a dot."""
 
 
 class MountingDriver(Driver):
@@ -78,6 +78,9 @@ class MountingDriver(Driver):
     async def _clone(self, source: Volume, target: Volume) -> None:
         """Create `target` as a point-in-time clone of `source`."""
 
+    async def _require_idle(self, volume: Volume) -> None:
+        """Raise `DriverError` if a volume that is not mounted here is used by another mount namespace or host."""
+
     @abstractmethod
     async def _rename(self, volume: Volume, renamed: Volume) -> None:
         """Rename an unmounted volume."""
@@ -99,20 +102,15 @@ class MountingDriver(Driver):
         restrict_to_root(self.mount_point)
         if self.mount_point not in _initialized_pools:
             await self._delete_stale()
-            for volume in [] if self.is_shared else sorted(await self._list_volumes(), key=lambda volume: volume.path):
-                await self._set_up_volume(volume)
+            listed = set() if self.is_shared else set(await self._list_volumes())
+            for volume in sorted(set(map(_subject_of, listed)), key=lambda volume: volume.path):
+                await self._set_up_volume(volume, listed)
             _initialized_pools.add(self.mount_point)
 
-    async def _set_up_volume(self, volume: Volume) -> None:
-        """Set up one volume when its pool is mounted. Failures are logged, so that the other volumes stay usable.
-
-        A leftover temporary volume of a restore is deleted, since a retry recreates it.
-        """
+    async def _set_up_volume(self, volume: Volume, listed: Collection[Volume]) -> None:
+        """Set up one volume when its pool is mounted. Failures are logged, so that the other volumes stay usable."""
         try:
-            if volume.kind is Kind.CONTAINER and _RESTORE_TEMP.fullmatch(volume.name):
-                await self.delete_volume(volume)
-            else:
-                await self._expose(volume)
+            await self._recover_and_expose(volume, listed)
             if volume.kind not in _ALWAYS_MOUNTED:  # A daemon may have died while it was mounted.
                 await self._unmount(volume)
         except DriverError as error:
@@ -168,9 +166,14 @@ class MountingDriver(Driver):
             path.parent.rmdir()
 
     async def activate(self, volume: Volume) -> None:
-        if volume.kind in _ALWAYS_MOUNTED and self.path(volume).is_mount() and not await self._is_usable(volume):
-            await self._unexpose(volume)
-        await self._expose(volume)
+        if volume.kind not in _ALWAYS_MOUNTED:
+            await self._expose(volume)
+            return
+        async with _activation_locks[self.path(volume)]:
+            if self.path(volume).is_mount() and not await self._is_usable(volume):
+                await self._unexpose(volume)
+            if not self.path(volume).is_mount():
+                await self._recover_and_expose(volume, await self._list_volumes())
 
     async def _is_usable(self, volume: Volume) -> bool:
         """Return whether a mounted volume is writable."""
@@ -182,11 +185,12 @@ class MountingDriver(Driver):
     @asynccontextmanager
     async def _unmounted(self, volume: Volume) -> AsyncIterator[None]:
         """Keep a volume unmounted during the `async with` block."""
-        async with Rollback() as undo:
-            undo.add(f"mount {volume} again", self._expose, volume)
-            await self._unexpose(volume)
-            yield
-        await self._expose(volume)
+        async with _activation_locks[self.path(volume)]:
+            async with Rollback() as undo:
+                undo.add(f"mount {volume} again", self._expose, volume)
+                await self._unexpose(volume)
+                yield
+            await self._expose(volume)
 
     @asynccontextmanager
     async def mounted(self, volume: Volume) -> AsyncIterator[Path]:
@@ -202,6 +206,70 @@ class MountingDriver(Driver):
             finally:
                 with trio.CancelScope(shield=True):
                     await self._unmount(volume)
+
+    # Replacing a volume.
+
+    @asynccontextmanager
+    async def _replacing(self, volume: Volume, source: Volume) -> AsyncIterator[Volume]:
+        """Yield an unmounted clone of `source`, which replaces `volume` if the `async with` block succeeds.
+
+        `source` may be `volume` itself, which is unmounted meanwhile. The clone gets the configuration of `volume`.
+
+        The swap is two renames: the volume is set aside, and the clone takes its name. Until the second rename, a
+        failure leaves the old contents. So does a crash, because whichever host next activates a container or custom
+        volume renames the old contents back. Rejected: deleting the volume first, which `rbd` does in several steps.
+        Rejected: going on with the clone after a crash, because the database still describes the old contents.
+        """
+        fresh, old = _swap_volumes(volume)
+        async with self._unmounted(volume):
+            await self._settle_swap(volume)
+            exists = await self.has_volume(volume)  # A restore also recreates a volume that has been lost.
+            if exists:
+                await self._require_idle(volume)
+            async with Rollback() as undo:
+                undo.add(f"remove the replacement of {volume}", self._settle_swap, volume)
+                await self._clone(source, fresh)
+                yield fresh
+                await self._unexpose(fresh)
+                if exists:
+                    await self._require_idle(volume)  # Another host may have taken it over by now.
+                    await self._rename(volume, old)
+                await self._rename(fresh, volume)
+            await self._discard([old])
+
+    async def _revert_swap(self, volume: Volume, listed: Collection[Volume]) -> list[Volume]:
+        """Give a volume its name back if an interrupted swap has set it aside, and return the swap's other leftovers.
+
+        Args:
+            listed: The result of `_list_volumes`.
+        """
+        fresh, old = _swap_volumes(volume)
+        leftovers = [leftover for leftover in (fresh, old) if leftover in listed]
+        if old in leftovers and volume not in listed:
+            await self._rename(old, volume)
+            leftovers.remove(old)
+        return leftovers
+
+    async def _settle_swap(self, volume: Volume) -> None:
+        """Revert a swap that did not complete, and delete its temporary volumes."""
+        for leftover in await self._revert_swap(volume, await self._list_volumes()):
+            await self._unexpose(leftover)
+            await self._destroy(leftover)
+
+    async def _recover_and_expose(self, volume: Volume, listed: Collection[Volume]) -> None:
+        """Like `_expose`, but also recover from an interrupted swap. `listed` is the result of `_list_volumes`."""
+        leftovers = await self._revert_swap(volume, listed) if volume.kind in _ALWAYS_MOUNTED else []
+        await self._expose(volume)
+        await self._discard(leftovers)  # Last, because only the mount shows that no other host has the volume.
+
+    async def _discard(self, leftovers: Collection[Volume]) -> None:
+        """Delete the temporary volumes of a swap. A failure is only logged, because the volume itself is usable."""
+        for leftover in leftovers:
+            try:
+                await self._unexpose(leftover)
+                await self._destroy(leftover)
+            except DriverError as error:
+                logger.warning("failed to delete a volume", pool=self.pool, volume=str(leftover), error=str(error))
 
     # Volumes.
 
@@ -250,14 +318,12 @@ class MountingDriver(Driver):
             async with self.mounted(snapshot) as files:
                 await fsutil.restore(files, self.path(volume), limit=self.config.get("rsync.bwlimit", ""))
             return
-        fresh = Volume(volume.kind, f".{volume.name}.fresh", volume.config)
-        await self.delete_volume(fresh)
-        await self._clone(snapshot, fresh)
-        async with self._unmounted(volume):
-            await self._destroy(volume)
-            await self._rename(fresh, volume)
+        async with self._replacing(volume, snapshot):
+            pass
 
     async def delete_volume(self, volume: Volume) -> None:
+        if volume.kind in _ALWAYS_MOUNTED:  # Otherwise its former contents could return under the same name.
+            await self._settle_swap(volume)
         await self._unexpose(volume)
         await self._destroy(volume)
 
@@ -265,6 +331,8 @@ class MountingDriver(Driver):
         renamed = Volume(volume.kind, name)
         if await self.has_volume(renamed):
             raise DriverError(f"Cannot rename {volume}: {self.location(renamed)} already exists")
+        if volume.kind in _ALWAYS_MOUNTED:
+            await self._settle_swap(volume)
         async with Rollback() as undo:
             undo.add(f"mount {volume} again", self._expose, volume)
             await self._unexpose(volume)
@@ -272,7 +340,22 @@ class MountingDriver(Driver):
         await self._expose(renamed)
 
     async def volumes(self) -> list[Volume]:
-        return [volume for volume in await self._list_volumes() if volume.kind is not Kind.IMAGE]
+        return [volume for volume in await self._existing_volumes() if volume.kind is not Kind.IMAGE]
 
     async def has_volume(self, volume: Volume) -> bool:
-        return volume in await self._list_volumes()
+        return volume in await self._existing_volumes()
+
+    async def _existing_volumes(self) -> list[Volume]:
+        """Return the pool's volumes. The temporary volumes of a swap count as the volume that is being replaced."""
+        return list(dict.fromkeys(map(_subject_of, await self._list_volumes())))
+
+
+def _swap_volumes(volume: Volume) -> tuple[Volume, Volume]:
+    """Return the temporary volumes that hold the new and the old contents of a volume during a swap."""
+    return Volume(volume.kind, f".{volume.name}.fresh", volume.config), Volume(volume.kind, f".{volume.name}.old")
+
+
+def _subject_of(volume: Volume) -> Volume:
+    """Return the volume that a temporary volume of a swap belongs to. Any other volume is returned unchanged."""
+    match = _SWAP_NAME.fullmatch(volume.name) if volume.kind in _ALWAYS_MOUNTED else None
+    return Volume(volume.kind, match[1]) if match else volume

@@ -7,8 +7,8 @@ its dataset, logical volume or RBD image.
 import base64
 import zlib
 from abc import abstractmethod
-from collections.abc import Callable, Collection
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Collection
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import ClassVar
 
@@ -60,11 +60,12 @@ class RecoverableDriver(MountingDriver):
         """Store a description with a volume. It follows a rename, and is deleted with the volume."""
         await self._store_description(volume, encode_description(description))
 
-    async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
-        encoded = (await self._encoded_descriptions([volume])).get(volume) if volume.kind is Kind.CUSTOM else ""
-        await super().restore_volume(snapshot, volume)
-        if encoded:
-            await self._store_description(volume, encoded)
+    @asynccontextmanager
+    async def _replacing(self, volume: Volume, source: Volume) -> AsyncIterator[Volume]:
+        async with super()._replacing(volume, source) as fresh:
+            if volume.kind is Kind.CUSTOM and (encoded := (await self._encoded_descriptions([volume])).get(volume)):
+                await self._store_description(fresh, encoded)
+            yield fresh
 
 
 def encode_description(description: bytes) -> str:

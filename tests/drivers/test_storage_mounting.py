@@ -16,6 +16,7 @@ from lxdnode.drivers.storage.base_mounted import MountingDriver
 
 C1 = Volume(Kind.CONTAINER, "c1")
 SNAPSHOT = Volume(Kind.SNAPSHOT, "c1/s1")
+CUSTOM = Volume(Kind.CUSTOM, "default_data")
 
 
 class Files(MountingDriver):
@@ -134,20 +135,44 @@ async def _is_killed(work: Callable[[], Awaitable[None]], pool: Files, after: in
     return True
 
 
-async def test_restore_can_be_repeated_after_crash_at_any_step(pool: Files) -> None:
+@pytest.mark.parametrize("is_shared", [False, True], ids=["local", "shared"])
+@pytest.mark.parametrize("volume", [C1, CUSTOM], ids=str)
+async def test_volume_has_old_or_new_files_after_crash_at_any_step_of_restore(
+    pool: Files, volume: Volume, is_shared: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A shared pool is recovered by the member that activates the volume, and any other pool when it is mounted."""
+    monkeypatch.setattr(Files, "is_shared", is_shared)
+    note = await pool.create_volume(volume) / "note"
+    note.write_text("snapshot")
+    await pool.copy_volume(volume, SNAPSHOT)
+    note.write_text("later")
+    found = []
+    while await _is_killed(partial(pool.restore_volume, SNAPSHOT, volume), pool, len(found)):
+        assert set(await pool.volumes()) == {volume, SNAPSHOT}
+        if is_shared:
+            await pool.activate(volume)
+        found.append(note.read_text())
+        assert set(await pool._list_volumes()) == {volume, SNAPSHOT}
+        note.write_text("later")
+    assert found == sorted(found) and set(found) == {"later", "snapshot"}
+    assert note.read_text() == "snapshot"
+
+
+async def test_failed_preparation_of_replacement_changes_nothing(pool: Files) -> None:
+    note = await pool.create_volume(C1) / "note"
+    note.write_text("kept")
+    with pytest.raises(DriverError, match="half done"):
+        async with pool._replacing(C1, C1) as fresh:
+            pool.file(fresh).write_text("garbage")
+            raise DriverError("half done")
+    assert (note.read_text(), await pool._list_volumes()) == ("kept", [C1])
+
+
+async def test_deleted_volume_does_not_return_from_interrupted_swap(pool: Files) -> None:
     await pool.create_volume(C1)
-    note = pool.path(C1) / "note"
-    note.write_text("before")
-    await pool.copy_volume(C1, SNAPSHOT)
-    restore = partial(pool.restore_volume, SNAPSHOT, C1)
-    steps = 0
-    while await _is_killed(restore, pool, steps):
-        await restore()
-        assert note.read_text() == "before"
-        assert sorted(map(str, await pool._list_volumes())) == sorted(map(str, (C1, SNAPSHOT)))
-        note.write_text("after")
-        steps += 1
-    assert steps > 5
+    await pool._clone(C1, base_mounted._swap_volumes(C1)[1])
+    await pool.delete_volume(C1)
+    assert not await pool._list_volumes()
 
 
 async def test_rename_is_atomic_after_crash_at_any_step(pool: Files) -> None:
@@ -172,7 +197,7 @@ async def test_snapshot_left_mounted_by_crash_is_unmounted(pool: Files) -> None:
 
 async def test_read_only_or_missing_volume_recovers_at_next_start(pool: Files) -> None:
     await pool.create_volume(C1)
-    path, hidden = pool.path(C1), pool.file(C1).with_name("hidden")
+    path, hidden = pool.path(C1), pool.file(C1).parent.with_name("hidden")
     await run("mount", "-o", "remount,ro", path)  # As the kernel does after a write error.
     await pool.activate(C1)
     (path / "note").write_text("kept")

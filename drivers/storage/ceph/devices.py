@@ -96,6 +96,14 @@ class RbdDevices:
         if watchers := await self._watchers(name):
             raise self._in_use_error(name, watchers[0])
 
+    async def wait_until_unused(self, name: str) -> None:
+        """Raise `DriverError` if a client still has an RBD image open when Ceph would have dropped a dead one."""
+        deadline = trio.current_time() + CLIENT_TIMEOUT
+        while watchers := await self._watchers(name):
+            if trio.current_time() > deadline:
+                raise self._in_use_error(name, watchers[0])
+            await trio.sleep(1)  # Poll: Ceph has no notification for an expired watcher.
+
     def _in_use_error(self, name: str, client: str) -> DriverError:
         return DriverError(
             f"{self.access.image(name)} is in use on the host {_host(client)}, or was within the last 30 seconds. "

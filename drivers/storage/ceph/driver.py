@@ -228,9 +228,14 @@ class Ceph(BlockDriver, RecoverableDriver):
             await self._images.flatten_if_needed(self._name(target), always=is_apart)
         return path
 
-    async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
-        await super().restore_volume(snapshot, volume)
-        await self._images.flatten_if_needed(self._name(volume), always=False)
+    @asynccontextmanager
+    async def _replacing(self, volume: Volume, source: Volume) -> AsyncIterator[Volume]:
+        async with super()._replacing(volume, source) as fresh:
+            yield fresh
+            await self._images.flatten_if_needed(self._name(fresh), always=False)
+
+    async def _require_idle(self, volume: Volume) -> None:
+        await self._devices.wait_until_unused(self._name(volume))
 
     async def _rename(self, volume: Volume, renamed: Volume) -> None:
         await self._images.rename(self._name(volume), self._name(renamed))

@@ -5,6 +5,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import ClassVar
 
+import trio
+
 from lxdnode.drivers.config import is_false, parse_size, without_empty
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
@@ -19,6 +21,8 @@ from lxdnode.drivers.storage.lvm.volume_group import VolumeGroup, striping_optio
 from lxdnode.drivers.storage.usage import Gauge
 
 _STRIPE_KEYS = ("lvm.stripes", "lvm.stripes.size")
+_IDLE_TIMEOUT = 5.0
+"""Seconds to wait for the kernel to unmount a stopped container's file systems, or for udev to probe a device."""
 
 
 class Lvm(BlockDriver, RecoverableDriver):
@@ -187,6 +191,14 @@ class Lvm(BlockDriver, RecoverableDriver):
         async with self._explain_full_pool():
             await self._group.snapshot(name_of(source), name_of(target))
         await self.configure_volume(target)
+
+    async def _require_idle(self, volume: Volume) -> None:
+        device = await self._open(volume)
+        deadline = trio.current_time() + _IDLE_TIMEOUT
+        while filesystems.is_in_use(device):
+            if trio.current_time() > deadline:
+                raise DriverError(f"{device} is in use. Stop whatever uses it first")
+            await trio.sleep(0.1)
 
     async def _rename(self, volume: Volume, renamed: Volume) -> None:
         await self._group.rename(name_of(volume), name_of(renamed))
