@@ -261,6 +261,17 @@ class Driver(ABC):
         """
         yield self.path(volume)
 
+    def read_only(self, volume: Volume) -> AbstractAsyncContextManager[Path]:
+        """Like `mounted`, but only for looking at a volume, which may be someone else's. The path can be any.
+
+        This writes nothing to the volume, not even by replaying a journal or taking a lock. A volume that is mounted
+        on this host anyway is read in place.
+
+        Raises:
+            DriverError: Another host is using the volume.
+        """
+        return self.mounted(volume)
+
     @asynccontextmanager
     async def disk(self, volume: Volume) -> AsyncIterator[Path]:
         """Yield the path of a block volume's disk, which exists after `grow_disk` or `write_disk`."""

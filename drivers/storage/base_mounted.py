@@ -9,7 +9,7 @@ import re
 from abc import abstractmethod
 from collections import defaultdict
 from collections.abc import AsyncIterator, Collection
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from pathlib import Path
 
 import structlog
@@ -19,7 +19,7 @@ from lxdnode.drivers.command import run
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import mountinfo
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import fsutil
+from lxdnode.drivers.storage import fsutil, read_only_mount
 from lxdnode.drivers.storage.base import DIRECTORIES, Driver, Freezer, ImageContent, Kind, Volume, restrict_to_root
 
 logger = structlog.get_logger(__name__)
@@ -101,6 +101,7 @@ class MountingDriver(Driver):
             _initialized_pools.discard(self.mount_point)
         restrict_to_root(self.mount_point)
         if self.mount_point not in _initialized_pools:
+            await read_only_mount.remove_leftovers(self.mount_point)
             await self._delete_stale()
             listed = set() if self.is_shared else set(await self._list_volumes())
             for volume in sorted(set(map(_subject_of, listed)), key=lambda volume: volume.path):
@@ -198,14 +199,32 @@ class MountingDriver(Driver):
         if volume.kind in _ALWAYS_MOUNTED:
             yield path
             return
-        async with _mount_locks[path]:
-            try:
-                if not path.is_mount():
-                    await self._mount(volume, path, "nosuid,nodev,noexec")
-                yield path
-            finally:
-                with trio.CancelScope(shield=True):
-                    await self._unmount(volume)
+        async with _mount_locks[path], self._mounted_with(volume, "nosuid,nodev,noexec"):
+            yield path
+
+    @asynccontextmanager
+    async def read_only(self, volume: Volume) -> AsyncIterator[Path]:
+        path = self.path(volume)
+        if volume.kind in _ALWAYS_MOUNTED and path.is_mount():
+            yield path
+            return
+        async with _mount_locks[path], self._mounted_read_only(volume) as files:
+            yield files
+
+    def _mounted_read_only(self, volume: Volume) -> AbstractAsyncContextManager[Path]:
+        """Mount a volume during the `async with` block without writing to it, and yield the mount point."""
+        return self._mounted_with(volume, "ro,nosuid,nodev,noexec")
+
+    @asynccontextmanager
+    async def _mounted_with(self, volume: Volume, options: str) -> AsyncIterator[Path]:
+        path = self.path(volume)
+        try:
+            if not path.is_mount():
+                await self._mount(volume, path, options)
+            yield path
+        finally:
+            with trio.CancelScope(shield=True):
+                await self._unmount(volume)
 
     # Replacing a volume.
 

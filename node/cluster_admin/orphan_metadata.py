@@ -34,7 +34,7 @@ from lxdnode.node.records.projects import split_qualified
 from lxdnode.node.records.schema_version import check_stored_version
 from lxdnode.node.records.storage import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot, to_driver_volume, volume_prefix
 from lxdnode.node.records.storage import Volume as Custom
-from lxdnode.node.storage import recovery_files, volume_backup_format, volumes_db
+from lxdnode.node.storage import volume_backup_format, volumes_db
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 from lxdnode.raft import recovery
 from lxdnode.raft.storage.framing import CorruptionError
@@ -155,7 +155,7 @@ def recover_metadata(
 
     Args:
         path: Where the volume is mounted.
-        description: The description that the pool's driver has stored with the volume, if any.
+        description: The description of a custom volume or its snapshot, or else the instance's `backup.yaml`, if any.
 
     Raises:
         DriverError: A container volume has no valid rootfs, a custom volume is not named PROJECT_NAME, or nothing
@@ -165,7 +165,7 @@ def recover_metadata(
         if record := store.find(pool, volume):
             return _with_detected_idmap(record, path, host) if store.is_stale else record
     try:
-        if record := _read_recovery_file(volume, path, description):
+        if record := _parse_description(volume, description):
             return _with_detected_idmap(record, path, host)
     except Invalid as error:
         logger.warning("ignoring the invalid description of an orphaned volume", volume=str(path), error=str(error))
@@ -192,24 +192,22 @@ def recover_metadata(
     return OrphanMetadata(guessed, _GUESSED.format("with the profile default"))
 
 
-def _read_recovery_file(volume: Volume, path: Path, description: bytes) -> OrphanMetadata | None:
-    """Return the metadata that the pool itself holds for the volume at `path`, or None.
+def _parse_description(volume: Volume, text: bytes) -> OrphanMetadata | None:
+    """Return the metadata in the description that the pool itself holds for a volume, or None.
 
     Raises:
-        Invalid: The file cannot be parsed.
+        Invalid: The description cannot be parsed.
     """
-    mount_point = path.parents[volume.name.count("/") + 1]
+    if not text:
+        return None
     if volume.kind in (Kind.CONTAINER, Kind.SNAPSHOT):
-        instance, _, snapshot = volume.name.partition("/")
-        text = recovery_files.read(mount_point / Volume(Kind.CONTAINER, instance).path / BACKUP_YAML)
-        if not text or (saved := _find_entry(config := _parse_backup_yaml(text), snapshot)) is None:
+        snapshot = volume.name.partition("/")[2]
+        if (saved := _find_entry(config := _parse_backup_yaml(text), snapshot)) is None:
             return None
         devices = {name: device for name, device in saved.devices.items() if device.get("type") != "nic"}
         privileges = ", ".join(privileged_settings(saved.config, devices, set()))
         source = f"as in {BACKUP_YAML}" + (f", with {privileges}" if privileges else "")
         return OrphanMetadata(saved, source, root_volume=config.volume_of(snapshot))
-    if (text := description or recovery_files.read(recovery_files.metadata_path(mount_point, volume.name))) is None:
-        return None
     described = volume_backup_format.decode(text).config
     owner = described.volume
     if volume.kind is Kind.CUSTOM_SNAPSHOT and described.volume_snapshots:

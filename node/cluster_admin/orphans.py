@@ -6,17 +6,18 @@ request. Diverged data is no orphan, but is opened with the same means.
 
 import dataclasses
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 
 import msgspec
 import trio
 
 from lxdnode.drivers.devices.disk import attaches_volume, renamed_source, volume_name
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage.base import DIRECTORIES, Kind, Volume
+from lxdnode.drivers.storage.base import BACKUP_YAML, DIRECTORIES, Driver, Kind, Volume
 from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
 from lxdnode.drivers.storage.block_volume_files import current_size
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
@@ -45,7 +46,7 @@ from lxdnode.node.records.storage import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot
 from lxdnode.node.records.storage import Volume as Custom
 from lxdnode.node.records.trash import TRASH
 from lxdnode.node.state import Node
-from lxdnode.node.storage import name_reservations, volumes_db
+from lxdnode.node.storage import name_reservations, recovery_files, volumes_db
 from lxdnode.node.storage.snapshots_db import check_name_available
 from lxdnode.node.store.tables import Tx, View
 
@@ -243,12 +244,10 @@ class Orphans:
                 if isinstance(driver, RecoverableDriver) and orphan.pool not in descriptions:
                     custom = [one.volume for one in volumes if one.pool == orphan.pool and one.volume.kind in _CUSTOM]
                     descriptions[orphan.pool] = await driver.descriptions(custom)
-                text = descriptions.get(orphan.pool, {}).get(orphan.volume, b"")
-                instance = Volume(Kind.CONTAINER, orphan.volume.name.partition("/")[0])
-                async with AsyncExitStack() as stack:
-                    if orphan.volume.kind is Kind.SNAPSHOT and _Orphan(orphan.pool, instance) in volumes:
-                        await stack.enter_async_context(driver.mounted(instance))  # For its `backup.yaml`.
-                    path = await stack.enter_async_context(driver.mounted(orphan.volume))
+                known = descriptions.setdefault(orphan.pool, {})
+                async with driver.read_only(orphan.volume) as path:
+                    text = await trio.to_thread.run_sync(_read_description, driver, orphan.volume, path, known)
+                    known[orphan.volume] = text
                     metadata[orphan] = await trio.to_thread.run_sync(
                         orphan_metadata.recover_metadata, orphan.pool, orphan.volume, path, stores, host, text
                     )
@@ -328,6 +327,21 @@ class Orphans:
         if id is None or record is None or (record.member, record.pool) != (self._node.member, orphan.pool):
             raise NodeError(f"there is no instance {name} on this pool")
         return id
+
+
+def _read_description(driver: Driver, volume: Volume, path: Path, known: Mapping[Volume, bytes]) -> bytes:
+    """Return what a pool holds about the volume that is mounted at `path`, or b"". This call blocks.
+
+    Args:
+        known: The descriptions that the driver stores itself, and those that have been read so far.
+    """
+    if volume.kind in _CUSTOM:
+        subject = volume
+        file = recovery_files.metadata_path(driver.mount_point, volume.name)
+    else:  # An instance's `backup.yaml` also describes its snapshots.
+        subject = Volume(Kind.CONTAINER, volume.name.partition("/")[0])
+        file = (path if subject == volume else driver.path(subject)) / BACKUP_YAML
+    return known.get(subject) or recovery_files.read(file) or b""
 
 
 def _custom_metadata(view: View, divergence: Divergence) -> Iterator[tuple[_Orphan, OrphanMetadata]]:

@@ -3,6 +3,7 @@
 The conformance suite covers volumes.
 """
 
+import hashlib
 import json
 import subprocess
 import time
@@ -15,6 +16,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import SCRATCH, Driver, Kind, Volume
+from lxdnode.drivers.storage.base_mounted import MountingDriver
 from lxdnode.drivers.storage.base_recoverable import encode_description
 from lxdnode.drivers.storage.ceph import images as module
 from lxdnode.drivers.storage.ceph import recovery
@@ -34,6 +36,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.lab]
 ACCESS = CephCli("ceph", "admin", "p1")
 MIB = 1 << 20
 C1 = Volume(Kind.CONTAINER, "c1")
+SNAPSHOT = Volume(Kind.SNAPSHOT, "c1/s1")
 
 
 @pytest.fixture(scope="module")
@@ -173,12 +176,12 @@ async def test_clone_chain_is_flattened_before_kernel_limit(images: RbdImages, m
 
 
 @asynccontextmanager
-async def two_pools(directory: Path, config: dict[str, str]) -> AsyncIterator[list[Driver]]:
-    """Yield the pools `from` and `to`."""
+async def ceph_pools(directory: Path, config: dict[str, str], *names: str) -> AsyncIterator[list[Driver]]:
+    """Yield pools with small volumes, and delete them afterwards."""
     require_ceph()
-    config = config | {"volume.size": "128MiB", "ceph.osd.pg_num": "1"}
+    config = {"volume.size": "128MiB", "ceph.osd.pg_num": "1"} | config
     driver = find("ceph")
-    pools = [driver(directory, name, await driver(directory, name, config).create()) for name in ("from", "to")]
+    pools = [driver(directory, name, await driver(directory, name, config).create()) for name in names]
     try:
         yield pools
     finally:
@@ -191,7 +194,7 @@ async def two_pools(directory: Path, config: dict[str, str]) -> AsyncIterator[li
 async def test_snapshots_share_their_data_after_copy_to_other_pool(ceph: Ceph, tmp_path: Path) -> None:
     volumes = instance_volumes("c1", ("s0", "s1", "s2"))
     size = 80 * MIB  # More than half of the device, whose unused areas Ceph may count too.
-    async with two_pools(tmp_path, {}) as (origin, target):
+    async with ceph_pools(tmp_path, {}, "from", "to") as (origin, target):
         await create_history(origin, volumes, size)
         await transfer.copy(target, origin, volumes, volumes)
         await assert_same_files(origin, volumes, target, volumes)
@@ -210,7 +213,7 @@ async def test_running_instance_is_copied_to_other_pool_from_a_clone(ceph: Ceph,
                 assert not await target.volumes(), "the instance was frozen while its files were copied"
 
     volumes = instance_volumes("c1", ("s0",))
-    async with two_pools(tmp_path, {}) as (origin, target):
+    async with ceph_pools(tmp_path, {}, "from", "to") as (origin, target):
         await create_history(origin, volumes)
         await transfer.copy(target, origin, volumes, volumes, freezer=Guest(origin.path(C1)))
         assert (target.path(C1) / "version").read_text() == "frozen"
@@ -218,7 +221,7 @@ async def test_running_instance_is_copied_to_other_pool_from_a_clone(ceph: Ceph,
 
 
 async def test_copy_from_other_pool_needs_no_flattening(ceph: Ceph, tmp_path: Path) -> None:
-    async with two_pools(tmp_path, {"ceph.rbd.clone_copy": "false"}) as (origin, target):
+    async with ceph_pools(tmp_path, {"ceph.rbd.clone_copy": "false"}, "from", "to") as (origin, target):
         await create_history(origin, [C1])
         await transfer.copy(target, origin, [C1], [C1])
         await assert_same_files(origin, [C1], target, [C1])
@@ -276,6 +279,73 @@ async def test_volume_is_mounted_by_one_member_at_a_time(ceph: Ceph, tmp_path: P
     await two.delete_volume(C1)
     await two.unmount()
     await one.delete()
+
+
+async def test_looking_at_a_volume_writes_nothing_and_shows_its_journal(ceph: Ceph, tmp_path: Path) -> None:
+    """A snapshot of a mounted volume has a journal that needs replaying, as a volume has after a power cut."""
+
+    def checksum() -> str:
+        return hashlib.sha256(subprocess.check_output(["rbd", "export", "--no-progress", image, "-"])).hexdigest()
+
+    image = "look/snapshot_c1%2Fs1"
+    async with ceph_pools(tmp_path, {"volume.size": "16MiB"}, "look") as [pool]:
+        (await pool.create_volume(C1) / "note").write_text("synced")
+        await pool.copy_volume(C1, SNAPSHOT)
+        before = checksum()
+        async with pool.read_only(SNAPSHOT) as path:
+            assert (path / "note").read_text() == "synced"
+            assert json.loads(ceph.run("rbd", "lock", "ls", image, "--format", "json")) == []
+            assert json.loads(ceph.run("rbd", "status", image, "--format", "json"))["watchers"] == []
+        assert checksum() == before
+        assert mapped_images("look") == ["container_c1"]
+
+
+def mapped_images(pool: str) -> list[str]:
+    """List the images of an OSD pool that are mapped on this host."""
+    entries = Path("/sys/bus/rbd/devices").iterdir()
+    return [(entry / "name").read_text().strip() for entry in entries if (entry / "pool").read_text().strip() == pool]
+
+
+async def test_image_that_is_mapped_without_a_lock_is_left_alone(ceph: Ceph, tmp_path: Path) -> None:
+    """LXD maps images in this way."""
+    async with ceph_pools(tmp_path, {"volume.size": "16MiB"}, "theirs") as [pool]:
+        await pool.create_volume(C1)
+        await pool.release(C1)
+        device = ceph.run("rbd", "device", "map", "--options", "noudev", "theirs/container_c1").strip()
+        with pytest.raises(DriverError, match="is in use on the host"):
+            await pool.activate(C1)
+        with pytest.raises(DriverError, match="is in use on the host"):
+            async with pool.read_only(C1):
+                pass
+        assert mapped_images("theirs") == ["container_c1"]
+        ceph.run("rbd", "device", "unmap", "--options", "noudev", device)
+
+
+async def test_other_member_recovers_volume_from_interrupted_restore(ceph: Ceph, tmp_path: Path) -> None:
+    class Died(Exception):
+        """Ends the restore. The rollback cannot give the volume its name back either."""
+
+    async def rename(volume: Volume, renamed: Volume) -> None:
+        if renamed == C1:
+            raise Died
+        await original(volume, renamed)
+
+    async with ceph_pools(tmp_path / "first", {"volume.size": "16MiB"}, "swap") as [first]:
+        assert isinstance(first, MountingDriver)
+        note = await first.create_volume(C1) / "note"
+        await first.copy_volume(C1, SNAPSHOT)
+        note.write_text("later")
+        original = first._rename
+        with pytest.MonkeyPatch.context() as patch, pytest.raises(Died):
+            patch.setattr(first, "_rename", rename)
+            await first.restore_volume(SNAPSHOT, C1)
+        assert "container_c1" not in ceph.run("rbd", "ls", "swap").split()
+        second = find("ceph")(tmp_path / "second", "swap", first.config)
+        await second.mount()
+        await second.activate(C1)
+        assert (second.path(C1) / "note").read_text() == "later"
+        assert ceph.run("rbd", "ls", "swap").split() == ["container_c1", "lxd_swap", "snapshot_c1%2Fs1"]
+        await second.unmount()
 
 
 async def test_scratch_volume_is_deleted_after_a_reboot(ceph: Ceph, tmp_path: Path) -> None:

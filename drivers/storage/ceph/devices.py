@@ -7,6 +7,7 @@ arrive after its network recovers.
 
 import os
 import re
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -24,6 +25,10 @@ _SYS_RBD = Path("/sys/bus/rbd/devices")
 _BUSY = re.compile(r"Device or resource busy")
 _TAKEN = "already held"
 _MAX_LINK_NAME = 255
+_OWN_CLIENT = "noshare"
+"""Map option that gives an image its own kernel client, so that blocklisting the client affects no other image."""
+_BRIEF_WATCH = 5.0
+"""Seconds to wait for the watch of a short `rbd` command, or of a client that has just been blocklisted."""
 _AN_HOUR, _A_YEAR = "3600", str(365 * 24 * 3600)
 """Blocklist durations in seconds. A client's pending writes can survive for as long as its host runs."""
 
@@ -64,6 +69,7 @@ class RbdDevices:
         """
         if device := self._own(name):
             return device
+        await self.wait_until_unused(name)  # LXD and other programs take no lock.
         device = next(filter(_is_idle, self._mapped(name)), None) or await self._map(name)
         try:
             while await self._lock(name, _client(device)):
@@ -81,28 +87,41 @@ class RbdDevices:
         return device
 
     @asynccontextmanager
-    async def opened(self, name: str) -> AsyncIterator[Path]:
-        """Map and lock an RBD image during the `async with` block, and yield its device."""
+    async def read_only(self, name: str) -> AsyncIterator[Path]:
+        """Map an RBD image during the `async with` block without locking or watching it, and yield its device.
+
+        Raises:
+            DriverError: Another client is using the image.
+        """
+        await self.require_unused(name)
+        device = await self._map(name, "ro")
         try:
-            yield await self.open(name)
+            yield device
         finally:
             with trio.CancelScope(shield=True):
-                await self.close(name)
+                await _unmap(device)
 
     async def require_unused(self, name: str) -> None:
-        """Raise `DriverError` if any host has an RBD image open, other than through an idle device of this member."""
-        if (device := self._own(name)) and _is_idle(device):  # An interrupted recovery has left it.
-            await self.close(name)
-        if watchers := await self._watchers(name):
-            raise self._in_use_error(name, watchers[0])
+        """Raise `DriverError` if any host has an RBD image open, other than through an idle device of this driver."""
+        if users := await self._users(name):
+            raise self._in_use_error(name, users[0])
 
     async def wait_until_unused(self, name: str) -> None:
-        """Raise `DriverError` if a client still has an RBD image open when Ceph would have dropped a dead one."""
-        deadline = trio.current_time() + CLIENT_TIMEOUT
-        while watchers := await self._watchers(name):
-            if trio.current_time() > deadline:
-                raise self._in_use_error(name, watchers[0])
+        """Like `require_unused`, but first wait for short commands, and for the dead clients of this host."""
+        start = trio.current_time()
+        while True:
+            waited = trio.current_time() - start
+            if not (users := await self._users(name)):
+                return
+            for user in users:
+                if waited > (CLIENT_TIMEOUT if _may_have_died_here(user) else _BRIEF_WATCH):
+                    raise self._in_use_error(name, user)
             await trio.sleep(1)  # Poll: Ceph has no notification for an expired watcher.
+
+    async def _users(self, name: str) -> list[str]:
+        """Return the clients that have an image open, except those of devices that a dead daemon has left unused."""
+        idle = {_client(device) for device in self._mapped(name) if _is_idle(device)}
+        return [watcher for watcher in await self._watchers(name) if watcher not in idle]
 
     def _in_use_error(self, name: str, client: str) -> DriverError:
         return DriverError(
@@ -170,12 +189,11 @@ class RbdDevices:
         )
 
     def _mapped(self, name: str) -> list[Path]:
-        """Return all devices of an image on this host, including those of other members."""
+        """Return this driver's writable devices of an image on this host, including those of other members."""
         return [Path(f"/dev/rbd{entry.name}") for entry in _entries() if _image_of(entry, self.access.pool) == name]
 
-    async def _map(self, name: str) -> Path:
-        # One client per image, so that blocklisting it affects no other image.
-        options = ("--options", "noshare,noudev")
+    async def _map(self, name: str, option: str = _OWN_CLIENT) -> Path:
+        options = ("--options", f"{option},noudev")
         return Path((await self.access.rbd("device", "map", *options, self.access.image(name))).strip())
 
     # Image locks.
@@ -186,21 +204,17 @@ class RbdDevices:
         Returns:
             True if a dead lock holder was blocklisted instead, and the call must be repeated.
         """
-        deadline = trio.current_time() + CLIENT_TIMEOUT
         while not await self._try_lock(name, client):
             holders = await self._holders(name)
             if client in holders:
                 return False
             for holder, locker in holders.items():
-                is_own = _host(holder) == _host(client)  # This host, before a power loss.
                 if holder in await self._watchers(name):
-                    if not is_own or trio.current_time() > deadline:
-                        raise self._in_use_error(name, holder)
-                    await trio.sleep(1)  # Poll: Ceph has no notification for an expired watcher.
-                else:
-                    await self.access.ceph("osd", "blocklist", "add", holder, _AN_HOUR if is_own else _A_YEAR)
-                    await self._remove_lock(name, holder, locker)
-                    return True
+                    raise self._in_use_error(name, holder)
+                is_own = _host(holder) == _host(client)  # This host, before a power loss.
+                await self.access.ceph("osd", "blocklist", "add", holder, _AN_HOUR if is_own else _A_YEAR)
+                await self._remove_lock(name, holder, locker)
+                return True
         return False
 
     async def _try_lock(self, name: str, client: str) -> bool:
@@ -252,9 +266,11 @@ def _entries() -> Iterator[Path]:
 
 
 def _image_of(entry: Path, pool: str) -> str:
-    """Return the image name of a sysfs RBD device entry, or "" if it is not an image of this OSD pool."""
+    """Return the image name of a sysfs RBD device entry, or "" unless this driver has mapped it from this OSD pool."""
     try:
-        return _read(entry, "name") if (_read(entry, "pool"), _read(entry, "current_snap")) == (pool, "-") else ""
+        if (_read(entry, "pool"), _read(entry, "current_snap")) != (pool, "-"):
+            return ""
+        return _read(entry, "name") if _OWN_CLIENT in re.split("[ ,]", _read(entry, "config_info")) else ""
     except OSError:  # The device was just unmapped.
         return ""
 
@@ -270,6 +286,21 @@ def _read(entry: Path, name: str) -> str:
 
 def _host(client: str) -> str:
     return client.rpartition(":")[0]
+
+
+def _may_have_died_here(client: str) -> bool:
+    """Return whether a client has an address of this host but no device, like one from before a power loss."""
+    for entry in _entries():
+        with suppress(OSError):  # The device was just unmapped.
+            if _read(entry, "client_addr") == client:
+                return False
+    address = _host(client).strip("[]")
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as probe:
+            probe.bind((address, 0))
+    except OSError:
+        return False
+    return True
 
 
 def _is_link_to(link: Path, device: Path) -> bool:

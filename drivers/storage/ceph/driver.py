@@ -15,6 +15,7 @@ import trio
 from lxdnode.drivers.config import is_false, is_true, parse_size, split_list, without_empty
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage import read_only_mount
 from lxdnode.drivers.storage.base import FILES, SCRATCH, Capabilities, Driver, Freezer, Kind, Resources, Volume
 from lxdnode.drivers.storage.base_block import BlockDriver
 from lxdnode.drivers.storage.base_recoverable import DescribeLxdSnapshot, RecoverableDriver
@@ -173,6 +174,14 @@ class Ceph(BlockDriver, RecoverableDriver):
             if not is_here:
                 with trio.CancelScope(shield=True):
                     await self.release(volume)
+
+    @asynccontextmanager
+    async def _mounted_read_only(self, volume: Volume) -> AsyncIterator[Path]:
+        async with (
+            self._devices.read_only(self._name(volume)) as device,
+            read_only_mount.mounted(device, self.mount_point) as path,
+        ):
+            yield path
 
     async def is_taken_over(self, volume: Volume) -> bool:
         return not await self._devices.is_open(self._name(volume))

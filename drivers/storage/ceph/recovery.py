@@ -53,7 +53,7 @@ async def _check_lxd_volume(images: RbdImages, devices: RbdDevices, name: str) -
             f"Cannot recover the pool: {image} has the RBD feature exclusive-lock. Disable it, after the features that "
             'depend on it, with "rbd feature disable"'
         )
-    async with devices.opened(name) as device:
+    async with devices.read_only(name) as device:
         kind = await filesystems.kind_of(device)
     if not filesystems.can_mount_clone(kind) and await _lxd_snapshots(images, name):
         raise DriverError(

@@ -10,7 +10,7 @@ import trio
 from lxdnode.drivers.config import is_false, parse_size, without_empty
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import filesystems
+from lxdnode.drivers.storage import filesystems, read_only_mount
 from lxdnode.drivers.storage.base import Capabilities, Resources, Volume
 from lxdnode.drivers.storage.base_block import BlockDriver
 from lxdnode.drivers.storage.base_recoverable import DescribeLxdSnapshot, RecoverableDriver
@@ -131,6 +131,11 @@ class Lvm(BlockDriver, RecoverableDriver):
     @asynccontextmanager
     async def mounted(self, volume: Volume) -> AsyncIterator[Path]:
         async with self._explain_full_pool(), super().mounted(volume) as path:
+            yield path
+
+    @asynccontextmanager
+    async def _mounted_read_only(self, volume: Volume) -> AsyncIterator[Path]:
+        async with read_only_mount.mounted(await self._open(volume), self.mount_point) as path:
             yield path
 
     async def activate(self, volume: Volume) -> None:

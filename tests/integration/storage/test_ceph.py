@@ -223,7 +223,9 @@ def test_any_member_adopts_orphaned_rbd_images(pool: CephCluster) -> None:
     pool.one.post(f"{C1}/snapshots", {"name": "s1"})
     pool.ceph.run("rbd", "cp", "shared/container_c1", "shared/container_lost")
     pool.ceph.run("rbd", "cp", "shared/snapshot_c1%2Fs1", "shared/snapshot_lost%2Fs1")
+    before = pool.ceph.run("sh", "-c", "rbd export --no-progress shared/container_lost - | cksum")
     listed = pool.two.command("adopt", "--dry-run").stdout.decode()
+    assert pool.ceph.run("sh", "-c", "rbd export --no-progress shared/container_lost - | cksum") == before
     assert "shared/containers/lost: " in listed and "shared/snapshots/lost/s1: " in listed and "c1" not in listed
     pool.two.command("adopt", "--yes")
     assert read(pool.one, "lost") == "kept"

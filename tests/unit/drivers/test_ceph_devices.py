@@ -21,12 +21,15 @@ def mapped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     entry.parent.mkdir()
 
     async def rbd(_self: CephCli, *arguments: str, **_: object) -> str:
+        if arguments[0] == "status":
+            return '{"watchers": []}'
         if arguments[:2] != ("device", "map"):
             return "[]"
         pool, name = arguments[-1].split("/")
         entry.mkdir()
         for file, text in {"pool": pool, "name": name, "current_snap": "-", "client_addr": "10.0.0.1:0/1"}.items():
             (entry / file).write_text(text)
+        (entry / "config_info").write_text(f"10.0.0.2:6789 name=admin,{arguments[-2]} {pool} {name} -")
         return f"/dev/rbd{entry.name}"
 
     async def unmap(_device: Path) -> None:
