@@ -491,6 +491,9 @@ class Driver(ABC):
         for volume in volumes:
             await self.delete_volume(volume)
 
+    async def adopt_volume(self, volume: Volume) -> None:  # noqa: B027  # Most pools have no foreign volumes.
+        """Mark an orphaned volume as this driver's, so that it can be replaced and deleted like any other."""
+
     @abstractmethod
     async def rename_volume(self, volume: Volume, name: str) -> None:
         """Rename a volume within the pool."""

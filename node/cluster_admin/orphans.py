@@ -104,6 +104,8 @@ class Orphans:
         storage = self._storage
 
         async def take(orphan: _Orphan, recovered: OrphanMetadata) -> None:
+            self._node.store.dry_run(lambda tx: self._write_records(tx, orphan, recovered))
+            await storage.driver(orphan.pool).adopt_volume(orphan.volume)
             id = await self._node.store.transact(
                 lambda tx: self._write_records(tx, orphan, recovered),
                 requestor=requestor,

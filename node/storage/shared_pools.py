@@ -33,6 +33,8 @@ from lxdnode.node.store.tables import Tx
 logger = structlog.get_logger(__name__)
 _BACKING_STORE_KEY = "ceph.osd.pool_name"
 """Configuration key that names a shared pool's backing store."""
+_DATA_STORE_KEY = "ceph.osd.data_pool_name"
+"""Configuration key that names a second backing store, which can be the first of another pool."""
 _MAX_CONCURRENT_ACTIVATIONS = 8
 """Number of volumes activated concurrently. Each activation spends most of its time waiting."""
 
@@ -96,15 +98,19 @@ class SharedPools:
     async def remove(self, pool: Pool, trashed: Sequence[HostVolume]) -> None:
         """Delete a shared pool's backing store after all members have released the pool.
 
-        It is kept if another pool now has the same name or backing store. A partitioned member can learn late that its
-        deletion was committed.
+        It is kept if another pool now has the same name or uses the backing store. A partitioned member can learn late
+        that its deletion was committed.
 
         Args:
             trashed: The volumes that the trash had in the pool, which are deleted first.
         """
         if find(pool.driver).is_shared and await self._is_unused(pool.name, pool.config):
             await self._pools.driver_of(pool).delete_volumes(trashed)
-            await self._pools.driver_of(pool).delete()
+            store = pool.config.get(_BACKING_STORE_KEY, pool.name)
+            if any(other.config.get(_DATA_STORE_KEY) == store for _id, other in self._node.store.view().all(POOLS)):
+                logger.warning("keeping the backing store of a storage pool: it is a data pool", pool=pool.name)
+            else:
+                await self._pools.driver_of(pool).delete()
 
     async def _is_unused(self, name: str, config: Mapping[str, str]) -> bool:
         """Return whether the cluster confirms that no pool has this name or uses the same backing store."""

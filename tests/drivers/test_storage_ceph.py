@@ -22,7 +22,7 @@ from lxdnode.drivers.storage.ceph import images as module
 from lxdnode.drivers.storage.ceph import recovery
 from lxdnode.drivers.storage.ceph.cli import CephCli
 from lxdnode.drivers.storage.ceph.devices import RbdDevices
-from lxdnode.drivers.storage.ceph.images import DESCRIPTION, FILESYSTEM, RbdImages
+from lxdnode.drivers.storage.ceph.images import DESCRIPTION, DRAFT, FILESYSTEM, RbdImages
 from lxdnode.drivers.storage.ceph.osd_pool import PRISTINE, OsdPool
 from lxdnode.drivers.storage.registry import find
 from lxdnode.node.storage import transfer
@@ -69,7 +69,7 @@ async def test_deleted_image_is_removed_with_its_last_clone(images: RbdImages) -
     await images.delete("a")
     left = set(await images.names()) - {"lxd_p1"}
     assert "a" not in left and len(left) == 2
-    assert await images.metadata("b") == {"note": "kept"}
+    assert (await images.metadata("b"))["note"] == "kept"
     await images.delete("b")
     await images.delete("b")
     assert await images.names() == ["lxd_p1"]
@@ -79,13 +79,14 @@ async def test_deleted_image_is_removed_with_its_last_clone(images: RbdImages) -
 @pytest.mark.release
 async def test_protected_snapshots_of_lxd_are_converted(ceph: Ceph, images: RbdImages, clone_format: str) -> None:
     image = f"image_{'0' * 64}_ext4"
-    await images.create(image, MIB)
+    ceph.run("rbd", "create", "--size", "1", "--image-feature", "layering", f"p1/{image}")
     for snapshot, clone in ((f"{image}@readonly", "container_a"), ("container_a@snapshot_s 1", "custom_default_b c")):
         ceph.run("rbd", "snap", "create", f"p1/{snapshot}")
         ceph.run("rbd", "snap", "protect", f"p1/{snapshot}")
         ceph.run("rbd", "clone", f"--rbd-default-clone-format={clone_format}", f"p1/{snapshot}", f"p1/{clone}")
     ceph.run("rbd", "snap", "create", "p1/custom_default_b c@snapshot_daily")
     ceph.run("rbd", "clone", "--rbd-default-clone-format=2", "p1/container_a@snapshot_s 1", "p1/snapshot_a%2Fs%201")
+    await images.mark("snapshot_a%2Fs%201")  # An interrupted conversion has got this far.
 
     def describe(volume: str, name: str, created_at: float) -> tuple[Volume, bytes]:
         assert (volume, name) == ("default_b c", "daily") and abs(time.time() - created_at) < 1500
@@ -95,7 +96,8 @@ async def test_protected_snapshots_of_lxd_are_converted(ceph: Ceph, images: RbdI
         await recovery.convert(images, {"container_a": "ext4", custom: "xfs"}, describe)
     names = [name for name in await images.names() if not name.startswith(("zombie_", "lxd_"))]
     assert names == ["container_a", "custom-snapshot_id", "custom_default_b%20c", "snapshot_a%2Fs%201"]
-    assert await images.metadata("custom-snapshot_id") == {FILESYSTEM: "xfs", DESCRIPTION: encode_description(b"text")}
+    metadata = await images.metadata("custom-snapshot_id")
+    assert (metadata[FILESYSTEM], metadata[DESCRIPTION]) == ("xfs", encode_description(b"text"))
     await images.delete_stale()
     for name in names:
         await images.delete(name)
@@ -105,11 +107,11 @@ async def test_protected_snapshots_of_lxd_are_converted(ceph: Ceph, images: RbdI
 @pytest.mark.release
 async def test_image_is_deletable_after_interrupted_clone(ceph: Ceph, images: RbdImages) -> None:
     await images.create("a", MIB)
-    ceph.run("rbd", "snap", "create", "--no-progress", "p1/a@left")
-    ceph.run("rbd", "clone", "p1/a@left", "--rbd-default-clone-format=2", "p1/b")
+    ceph.run("rbd", "snap", "create", "--no-progress", "p1/a@lxd-node.me.1")
+    ceph.run("rbd", "clone", "p1/a@lxd-node.me.1", "--rbd-default-clone-format=2", f"p1/{DRAFT}me_1")
     await images.delete("a")
     assert "a" not in await images.names()
-    await images.delete("b")
+    await RbdImages(ACCESS, "me").delete_stale()
     assert await images.names() == ["lxd_p1"]
 
 
@@ -157,11 +159,11 @@ async def test_member_cleans_up_its_own_crash_leftovers(ceph: Ceph, images: RbdI
     remove_header(ceph, "0")
     remove_header(ceph, "zz")
     for member in ("me", "another"):
-        ceph.run("rbd", "snap", "create", "--no-progress", f"p1/a@{member}.1")
+        ceph.run("rbd", "snap", "create", "--no-progress", f"p1/a@lxd-node.{member}.1")
     kept = set(await images.names()) - {"zombie_alone"}
     await RbdImages(ACCESS, "me").delete_stale()
     assert set(await images.names()) == kept
-    assert [one["name"] for one in await ACCESS.rbd_json("snap", "ls", "p1/a")] == ["another.1"]
+    assert [one["name"] for one in await ACCESS.rbd_json("snap", "ls", "p1/a")] == ["lxd-node.another.1"]
 
 
 @pytest.mark.release
@@ -394,6 +396,47 @@ async def test_osd_pool_is_kept_while_it_has_foreign_volumes(images: RbdImages) 
     assert await images.names() == ["lxd_p1"]
     # The owner may have been interrupted before its storage pool was created, and can claim the OSD pool again.
     assert (await OsdPool(ACCESS).claim("8", "me", force_reuse=False))[PRISTINE] == "true"
+    await OsdPool(ACCESS).release({PRISTINE: "true"})
+    assert not await images.has_pool()
+
+
+async def test_images_with_names_like_ours_are_not_deleted(ceph: Ceph, images: RbdImages) -> None:
+    """They are clones of an image of ours, so they have inherited its metadata."""
+    await images.create("a", MIB)
+    ceph.run("rbd", "snap", "create", "--no-progress", "p1/a@theirs")
+    foreign = [f"image_{'0' * 64}_ext4", "zombie_theirs"]
+    for name in foreign:
+        ceph.run("rbd", "clone", "--rbd-default-clone-format=2", "p1/a@theirs", f"p1/{name}")
+    ceph.run("rbd", "snap", "create", "--no-progress", "p1/zombie_theirs@zombie_too")
+    await images.delete_stale()
+    await recovery.convert(images, {}, lambda *_: (C1, b""))
+    await OsdPool(ACCESS).release({PRISTINE: "true"})
+    assert await images.names() == ["a", *foreign]
+    assert len(await images.snapshots("zombie_theirs")) == 1
+    with pytest.raises(DriverError, match="neither created nor adopted"):
+        await images.delete(foreign[0])
+    await images.mark(foreign[0])
+    await images.delete(foreign[0])
+
+
+async def test_osd_pool_is_kept_while_anything_else_uses_it(ceph: Ceph, images: RbdImages) -> None:
+    async def assert_kept() -> None:
+        await OsdPool(ACCESS).release({PRISTINE: "true"})
+        assert await images.has_pool()
+
+    other = OsdPool(CephCli("ceph", "admin", "other"), data_pool="p1")
+    claimed = await other.claim("1", "another cluster", force_reuse=False)
+    await images.create("image_of_a_lost_member", MIB)
+    await assert_kept()
+    await other.release(claimed)
+    for create, remove in (
+        ("rbd create --size 1 p1/vm && rbd trash mv p1/vm", "rbd trash purge --no-progress p1"),
+        ("rbd namespace create p1/tenant", "rbd namespace remove p1/tenant"),
+        ("echo data | rados -p p1 put rbd_data.7.abc.0 -", "rados -p p1 rm rbd_data.7.abc.0"),
+    ):
+        ceph.run("sh", "-c", create)
+        await assert_kept()
+        ceph.run("sh", "-c", remove)
     await OsdPool(ACCESS).release({PRISTINE: "true"})
     assert not await images.has_pool()
 

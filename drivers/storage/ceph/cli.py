@@ -49,17 +49,10 @@ class CephCli:
         """List all RBD images and snapshots with their parents, except incomplete images that cannot be opened."""
         return json.loads(await self.rbd("ls", "--long", self.pool, "--format", "json", allowed=errno.ENOENT) or "[]")
 
-    async def remove_object(self, name: str) -> None:
-        """Delete one RADOS object from the OSD pool."""
-        await self._run(
-            "rados",
-            f"--client-mount-timeout={_MONITOR_TIMEOUT}",
-            "rm",
-            "--pool",
-            self.pool,
-            name,
-            limit=COMMAND_TIMEOUT,
-        )
+    async def rados(self, *args: str) -> str:
+        """Run `rados` on the OSD pool and return its output."""
+        timeout = f"--client-mount-timeout={_MONITOR_TIMEOUT}"
+        return await self._run("rados", timeout, *args, "--pool", self.pool, limit=COMMAND_TIMEOUT)
 
     async def ceph(self, *args: str) -> str:
         """Run `ceph` and return its output."""

@@ -71,7 +71,7 @@ class Ceph(BlockDriver, RecoverableDriver):
         config, access = self.config, self._cli
         async with Rollback() as undo:
             if PRISTINE not in config:
-                osd_pool = OsdPool(access)
+                osd_pool = OsdPool(access, self._images.data_pool)
                 reuses = is_true(self.config.get("ceph.osd.force_reuse"))
                 groups = str(parse_size(self._setting("ceph.osd.pg_num")))
                 claimed = await osd_pool.claim(groups, f"{self._member_id}/{self.pool}", force_reuse=reuses)
@@ -85,7 +85,7 @@ class Ceph(BlockDriver, RecoverableDriver):
     async def recover(self, describe: DescribeLxdSnapshot) -> dict[str, str]:
         await self._check_config()
         lxd_volumes = await recovery.check(self._images, self._devices)
-        claimed = await OsdPool(self._cli).take_over()
+        claimed = await OsdPool(self._cli, self._images.data_pool).take_over()
         await recovery.convert(self._images, lxd_volumes, describe)
         return without_empty({**self.config, "source": self._cli.pool, "ceph.osd.pool_name": self._cli.pool, **claimed})
 
@@ -245,6 +245,9 @@ class Ceph(BlockDriver, RecoverableDriver):
 
     async def _require_idle(self, volume: Volume) -> None:
         await self._devices.wait_until_unused(self._name(volume))
+
+    async def adopt_volume(self, volume: Volume) -> None:
+        await self._images.mark(self._name(volume))
 
     async def _rename(self, volume: Volume, renamed: Volume) -> None:
         await self._images.rename(self._name(volume), self._name(renamed))

@@ -1,14 +1,19 @@
 """Create, clone, rename and delete RBD images in an OSD pool.
 
 A Ceph clone depends on its parent. A deleted image that still has clones is therefore renamed to a "zombie", which is
-deleted with its last clone. A pool that was taken over from LXD also has protected snapshots, which Ceph does not
-delete with their last clone. Their names start with "zombie_" too.
+deleted with its last clone.
+
+Other programs can use the same OSD pool, so only marked images are deleted. The mark is a metadata key with the image's
+own ID, because clones and copies inherit the metadata but get another ID. `rbd` cannot mark an image as it creates it,
+so a new image is a "draft" with a unique name until it is marked. RBD snapshots have no metadata, and are recognized by
+their prefix.
 """
 
 import json
 import re
 import uuid
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote
@@ -17,12 +22,18 @@ import trio
 
 from lxdnode.drivers.command import retry_while_busy
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage.base import Volume
 from lxdnode.drivers.storage.ceph.cli import CLIENT_TIMEOUT, COMMAND_TIMEOUT, NO_IMAGE, CephCli
 
 FILESYSTEM, MOUNT_OPTIONS, DESCRIPTION = "block.filesystem", "block.mount_options", "lxd-node:description"
 """Metadata keys of the RBD images of volumes."""
-_ZOMBIE = "zombie_"
+_MARK = "lxd-node:image-id"
+ZOMBIE, DRAFT = "zombie_", "lxd-node-draft_"
+"""Name prefixes of deleted images that are still needed, and of new images that are not marked yet."""
+_OWN_SNAPSHOT = "lxd-node."
+_RETIRED_SNAPSHOT = f"{_OWN_SNAPSHOT}retired."
+"""Prefix of the snapshots that were taken over from LXD. Ceph does not delete them with their last clone."""
 _BUSY = re.compile(r"still has watchers")
 _HAS_CLONES, _HAS_SNAPSHOTS = "linked clones", "must be deleted with 'rbd snap purge'"
 _HAS_PROTECTED_CLONES = "(16) Device or resource busy"
@@ -42,7 +53,7 @@ class RbdImages:
     """The RBD images of one OSD pool. Methods raise `DriverError` on failure.
 
     Attributes:
-        member: ID of this member, which prefixes the names of its temporary snapshots.
+        member: ID of this member, which is in the names of its drafts and temporary snapshots.
         features: RBD features of new images besides `layering`, which every kernel can map. Ceph's exclusive lock is of
             no use here: it either passes to any writer or prevents snapshots.
         data_pool: The OSD pool for the data of new images, or "" for the same pool.
@@ -79,11 +90,37 @@ class RbdImages:
 
     async def create(self, name: str, size: int) -> None:
         """Create an empty RBD image, which reads as zeros."""
-        await self._claim_name(name, "create", name, *self._creation_options, "--size", f"{size}B")
+        async with self._drafting(name) as draft:
+            await self._rbd("create", draft, *self._creation_options, "--size", f"{size}B")
+
+    @asynccontextmanager
+    async def _drafting(self, name: str) -> AsyncIterator[str]:
+        """Yield the name under which the `async with` block creates an image. It is then marked and renamed."""
+        draft = f"{DRAFT}{self.member}_{uuid.uuid4().hex}"
+        async with Rollback() as undo:
+            undo.add(f"remove {self.access.image(draft)}", self.delete, draft)
+            yield draft
+            await self.mark(draft)
+            await self.rename(draft, name)
+
+    async def mark(self, name: str) -> None:
+        """Mark an RBD image as created or adopted by this driver."""
+        await self.set_metadata(name, _MARK, (await self.info(name))["id"])
+
+    async def is_own(self, name: str) -> bool:
+        """Return whether this driver has created or adopted an RBD image."""
+        return await self._is_own(name, await self.info(name))
+
+    async def _is_own(self, name: str, info: Mapping[str, Any]) -> bool:
+        return name.startswith(DRAFT) or (await self.metadata(name)).get(_MARK, "") == info.get("id")
+
+    async def info(self, name: str) -> dict[str, Any]:
+        """Return what `rbd info` reports about an image or IMAGE@SNAPSHOT."""
+        return dict(await self.access.rbd_json("info", self.access.image(name)))
 
     async def clone(self, source: str, target: str) -> None:
         """Clone an RBD image with its metadata. The underlying snapshot is deleted with its last clone."""
-        snapshot = f"{source}@{self.member}.{uuid.uuid4().hex}"
+        snapshot = f"{source}@{_OWN_SNAPSHOT}{self.member}.{uuid.uuid4().hex}"
         await self._rbd("snap create", snapshot, "--no-progress")
         try:
             await self._clone_snapshot(snapshot, target)
@@ -92,8 +129,9 @@ class RbdImages:
                 await self._rbd("snap rm", snapshot, "--no-progress")
 
     async def _clone_snapshot(self, snapshot: str, target: str) -> None:
-        args = ("--rbd-default-clone-format=2", *self._creation_options, self.access.image(target))
-        await self._claim_name(target, "clone", snapshot, *args)
+        async with self._drafting(target) as draft:
+            options = ("--rbd-default-clone-format=2", *self._creation_options)
+            await self._rbd("clone", snapshot, *options, self.access.image(draft))
 
     async def snapshots(self, name: str) -> list[dict[str, Any]]:
         """Return the RBD snapshots of an image, oldest first, each with `name` and `timestamp`."""
@@ -102,23 +140,22 @@ class RbdImages:
     async def snapshot_to_clone(self, snapshot: str, target: str, metadata: Mapping[str, str]) -> None:
         """Replace the RBD snapshot IMAGE@NAME by a clone with additional metadata. This can be repeated."""
         image, _, name = snapshot.partition("@")
-        try:
-            parent = (await self.access.rbd_json("info", self.access.image(target))).get("parent", {})
-        except DriverError as error:
-            if NO_IMAGE not in str(error):
-                raise
-            await self.delete(target)  # A killed command may have left it incomplete.
-            parent = {}
+        parent = (await self.info(target)).get("parent", {}) if target in await self.names() else {}
         if (parent.get("image"), parent.get("snapshot")) != (image, name):
             await self._clone_snapshot(snapshot, target)
         for key, value in metadata.items():
             await self.set_metadata(target, key, value)
         if not await self._remove_snapshot(snapshot):
-            await self._rbd("snap rename", snapshot, self.access.image(f"{image}@{_ZOMBIE}{uuid.uuid4()}"))
+            await self.retire_snapshot(snapshot)
+
+    async def retire_snapshot(self, snapshot: str) -> None:
+        """Adopt the RBD snapshot IMAGE@NAME, so that it is deleted once it has no clones."""
+        retired = f"{snapshot.partition('@')[0]}@{_RETIRED_SNAPSHOT}{uuid.uuid4().hex}"
+        await self._rbd("snap rename", snapshot, self.access.image(retired))
 
     async def _remove_snapshot(self, snapshot: str) -> bool:
         """Delete an RBD snapshot, and return False if it must stay because it is protected and has clones."""
-        if (await self.access.rbd_json("info", self.access.image(snapshot)))["protected"] == "true":
+        if (await self.info(snapshot))["protected"] == "true":
             try:
                 await self._rbd("snap unprotect", snapshot)
             except DriverError as error:
@@ -135,35 +172,54 @@ class RbdImages:
 
     async def _depth(self, name: str) -> int:
         depth = 0
-        while name := await self._origin(name):
+        while name := self.origin(await self.info(name)):
             depth += 1
         return depth
 
-    async def _origin(self, name: str) -> str:
-        """Return the name of an RBD image's parent, or "" if it is not a clone."""
-        info = await self.access.rbd_json("info", self.access.image(name))
-        return str(info.get("parent", {}).get("image", ""))
+    def origin(self, info: Mapping[str, Any]) -> str:
+        """Return the name of the parent in an RBD image's `info`, or "" if it has none in this OSD pool."""
+        parent = info.get("parent", {})
+        is_here = parent.get("pool") == self.access.pool and not (parent.get("pool_namespace") or parent.get("trash"))
+        return str(parent["image"]) if is_here else ""
 
     async def delete(self, name: str) -> None:
+        """Like `delete_if_own`, but raise `DriverError` for a foreign image."""
+        if not await self.delete_if_own(name):
+            raise DriverError(f"Cannot delete the volume: {self._describe_foreign(name)}")
+
+    def _describe_foreign(self, name: str) -> str:
+        return (
+            f"the RBD image {self.access.image(name)} was neither created nor adopted by lxd-node. "
+            'If no other program needs it, remove it with "rbd rm"'
+        )
+
+    async def delete_if_own(self, name: str) -> bool:
         """Delete an RBD image if it exists. If it still has clones, it is renamed and deleted with the last.
 
         Only names that `rbd ls` lists are deleted, because an unlisted name may be a stale alias of another image.
+
+        Returns:
+            False if the image was left alone, because it is foreign.
         """
         names = await self.names()
         if name not in names:
-            return
+            return True
         try:
-            origins = [await self._origin(name)]
+            info = await self.info(name)
+            if not await self._is_own(name, info):
+                return False
+            origins = [self.origin(info)]
         except DriverError as error:
             if NO_IMAGE not in str(error):
                 raise
             origins = names  # `rbd` was killed while creating or deleting this image, so its parent is unknown.
         if await self._remove(name):
             for origin in origins:
-                if origin.startswith(_ZOMBIE) and origin != name:
-                    await self.delete(origin)
-        elif not name.startswith(_ZOMBIE):
-            await self.rename(name, f"{_ZOMBIE}{uuid.uuid4()}")
+                if origin.startswith(ZOMBIE) and origin != name:
+                    await self.delete_if_own(origin)
+        elif not name.startswith(ZOMBIE):
+            await self.rename(name, f"{ZOMBIE}{uuid.uuid4()}")
+        return True
 
     async def _remove(self, name: str) -> bool:
         """Run `rbd rm`, and return False if the image must stay because it has clones.
@@ -183,41 +239,37 @@ class RbdImages:
         return True
 
     async def delete_stale(self) -> None:
-        """Delete this member's leftover temporary RBD snapshots, and the zombies whose clones are all gone.
+        """Delete this member's leftover drafts and temporary RBD snapshots, and the zombies whose clones are all gone.
 
         No clone may be in progress.
         """
         listing = await self.access.list_with_parents()
         parents = {(entry["parent"]["image"], entry["parent"]["snapshot"]) for entry in listing if "parent" in entry}
         for image, snapshot in ((entry["image"], entry["snapshot"]) for entry in listing if "snapshot" in entry):
-            is_unused = snapshot.startswith(_ZOMBIE) and (image, snapshot) not in parents
-            if is_unused or snapshot.startswith(f"{self.member}."):
+            is_unused = snapshot.startswith(_RETIRED_SNAPSHOT) and (image, snapshot) not in parents
+            if is_unused or snapshot.startswith(f"{_OWN_SNAPSHOT}{self.member}."):
                 await self._remove_snapshot(f"{image}@{snapshot}")
         origins = {image for image, _snapshot in parents}
         for name in await self.names():
-            if name.startswith(_ZOMBIE) and name not in origins:
-                await self.delete(name)
+            if name.startswith(f"{DRAFT}{self.member}_") or (name.startswith(ZOMBIE) and name not in origins):
+                await self.delete_if_own(name)
 
     async def rename(self, name: str, new: str) -> None:
-        """Rename an RBD image."""
-        await self._claim_name(new, "rename", name, self.access.image(new))
-
-    async def _claim_name(self, name: str, *args: str) -> None:
-        """Run an `rbd` command that assigns an image name, removing a stale alias of that name if necessary.
+        """Rename an RBD image, removing a stale alias with the new name if necessary.
 
         After a killed `rbd rename`, both names refer to the image but only one is listed.
         """
         try:
-            await self._rbd(*args)
+            await self._rbd("rename", name, self.access.image(new))
         except DriverError as error:
-            if _EXISTS not in str(error) or name in await self.names():
+            if _EXISTS not in str(error) or new in await self.names():
                 raise
-            await self.access.remove_object(f"rbd_id.{name}")
-            await self._rbd(*args)
+            await self.access.rados("rm", f"rbd_id.{new}")
+            await self._rbd("rename", name, self.access.image(new))
 
     async def size(self, name: str) -> int:
         """Return the provisioned size of an RBD image in bytes."""
-        return int((await self.access.rbd_json("info", self.access.image(name)))["size"])
+        return int((await self.info(name))["size"])
 
     async def usage(self, name: str) -> int:
         """Return the bytes that an RBD image has allocated, without its parent's. This reads all its objects' sizes."""

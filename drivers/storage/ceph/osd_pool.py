@@ -3,9 +3,12 @@
 As in LXD, ownership is recorded in an empty marker image. Foreign data is never deleted.
 """
 
+import json
+import re
 import uuid
 from collections.abc import Mapping
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 
 import structlog
 
@@ -14,7 +17,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.ceph.cli import CephCli
-from lxdnode.drivers.storage.ceph.images import RbdImages
+from lxdnode.drivers.storage.ceph.images import DRAFT, ZOMBIE, RbdImages
 
 logger = structlog.get_logger(__name__)
 
@@ -26,6 +29,11 @@ _CREATED_BY, _ADOPTED_BY = "lxd-node:made", "lxd-node:found"
 """Metadata keys of the marker image that name the owner that created or adopted the OSD pool."""
 _DATA_PREFIXES = tuple(f"{kind}_" for kind in Kind if kind is not Kind.IMAGE)
 """Name prefixes of RBD images that hold irreplaceable data."""
+_DISPOSABLE_PREFIXES = (f"{Kind.IMAGE}_", ZOMBIE, DRAFT)
+_BOOKKEEPING = re.compile(r"rbd_(children|directory|info|namespace|trash|id\..+|data\.\w+\.\w+)")
+"""Matches the RADOS objects that can outlast all RBD images. Ceph lists deleted data until it has trimmed the
+snapshots. The data of an image in another OSD pool has one more part in its name, and a live image has a header.
+"""
 _FOREIGN = (
     'CEPH OSD storage pool "{0.pool}" in cluster "{0.cluster}" seems to be in use by another LXD instance. '
     'Set "ceph.osd.force_reuse=true" to force LXD to reuse the pool, or "source.recover=true" to take over its '
@@ -35,9 +43,18 @@ _FOREIGN = (
 
 @dataclass(frozen=True)
 class OsdPool:
-    """The OSD pool of a Ceph storage pool. Methods raise `DriverError` on failure."""
+    """The OSD pool of a Ceph storage pool. Methods raise `DriverError` on failure.
+
+    Attributes:
+        data_pool: The OSD pool for the data of volumes, or "". As in LXD, a new marker image uses it too.
+    """
 
     access: CephCli
+    data_pool: str = ""
+
+    @property
+    def _images(self) -> RbdImages:
+        return RbdImages(self.access, data_pool=self.data_pool)
 
     @property
     def _marker_image(self) -> str:
@@ -52,7 +69,8 @@ class OsdPool:
             pg_num: Number of placement groups for a new pool.
             force_reuse: Also adopt a pool that another owner has marked.
         """
-        images, is_new = RbdImages(self.access), not await RbdImages(self.access).has_pool()
+        images = self._images
+        is_new = not await images.has_pool()
         async with Rollback() as undo:
             if is_new:
                 undo.add(f"remove the OSD pool {self.access.pool}", self._delete)
@@ -74,9 +92,11 @@ class OsdPool:
 
     async def take_over(self) -> dict[str, str]:
         """Claim an existing OSD pool, whoever has claimed it before, and return the keys that describe it."""
-        images, id = RbdImages(self.access), str(uuid.uuid4())
+        images = self._images
+        id = str(uuid.uuid4())
         if self._marker_image not in await images.names():
             await images.create(self._marker_image, 0)
+        await images.mark(self._marker_image)
         await images.set_metadata(self._marker_image, RECOVERY_ID, id)
         for key in (_CREATED_BY, _ADOPTED_BY):
             await images.set_metadata(self._marker_image, key, "")
@@ -84,26 +104,52 @@ class OsdPool:
 
     async def is_taken_over(self, config: Mapping[str, str]) -> bool:
         """Return whether another storage pool has recovered the OSD pool since the one with `config` claimed it."""
-        images = RbdImages(self.access)
+        images = self._images
         if self._marker_image not in await images.names() or is_true(config.get("ceph.osd.force_reuse")):
             return False
         return (await images.metadata(self._marker_image)).get(RECOVERY_ID) not in (None, config.get(RECOVERY_ID))
 
     async def release(self, config: Mapping[str, str]) -> None:
-        """Delete the OSD pool if it was created for this storage pool, or else only its marker image.
+        """Delete the marker image, and the OSD pool if it was created for this storage pool and has no other user.
 
         The marker is kept if it may be another server's. Nothing is deleted while volumes remain, because another
         cluster may be using them.
         """
-        if not await RbdImages(self.access).has_pool() or await self.is_taken_over(config):
+        images = self._images
+        if not await images.has_pool() or await self.is_taken_over(config):
             return
-        if left := [name for name in await RbdImages(self.access).names() if name.startswith(_DATA_PREFIXES)]:
+        names = await images.names()
+        if left := [name for name in names if name.startswith(_DATA_PREFIXES)]:
             logger.warning("not deleting an OSD pool that still contains volumes", pool=self.access.pool, images=left)
             return
-        if is_true(config.get(PRISTINE)):
+        if not is_true(config.get(PRISTINE)):
+            if not is_true(config.get("ceph.osd.force_reuse")):
+                await images.delete_if_own(self._marker_image)
+            return
+        for name in names:
+            if name.startswith(_DISPOSABLE_PREFIXES) or name == self._marker_image:
+                await images.delete_if_own(name)
+        if use := await self._other_use():
+            logger.warning("not deleting an OSD pool that is still in use", pool=self.access.pool, use=use)
+        else:
             await self._delete()
-        elif not is_true(config.get("ceph.osd.force_reuse")):
-            await RbdImages(self.access).delete(self._marker_image)
+
+    async def _other_use(self) -> str:
+        """Describe what else uses the OSD pool once this driver's images are gone, or return ""."""
+        if names := await self._images.names():
+            return f"the RBD image {names[0]}"
+        for entry in json.loads(await self.access.rados("ls", "--all", "--format", "json")):
+            if entry["namespace"]:
+                return f"the namespace {entry['namespace']}"
+            if not _BOOKKEEPING.fullmatch(entry["name"]):
+                return f"the RADOS object {entry['name']}"
+        # A data pool has no objects until a volume is written to.
+        for pool in json.loads(await self.access.ceph("osd", "pool", "ls", "--format", "json")):
+            other = OsdPool(replace(self.access, pool=pool))
+            with suppress(DriverError):  # It has no marker image, or this Ceph user may not read it.
+                if (await other._images.info(other._marker_image)).get("data_pool") == self.access.pool:
+                    return f"the OSD pool {pool}, as its data pool"
+        return ""
 
     async def _delete(self) -> None:
         name = self.access.pool

@@ -5,6 +5,7 @@ whereas here they are clones. No data is copied. Functions raise `DriverError` o
 """
 
 import re
+from collections.abc import Iterable
 from datetime import datetime
 from urllib.parse import quote, unquote
 
@@ -13,13 +14,15 @@ from lxdnode.drivers.storage import filesystems
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.base_recoverable import DescribeLxdSnapshot, encode_description, unsupported
 from lxdnode.drivers.storage.ceph.devices import RbdDevices
-from lxdnode.drivers.storage.ceph.images import DESCRIPTION, FILESYSTEM, RbdImages, name_of
+from lxdnode.drivers.storage.ceph.images import DESCRIPTION, FILESYSTEM, ZOMBIE, RbdImages, name_of
 
 _LXD_SNAPSHOT = "snapshot_"
 _LXD_KINDS = (f"{Kind.CONTAINER}_", f"{Kind.CUSTOM}_")
 _VOLUMES = tuple(f"{kind}_" for kind in Kind if kind is not Kind.IMAGE)
 _DISPOSABLE = re.compile(r"image_[0-9a-f]{64}_\w+(\.block)?|snapshots_.+_start_clone")
 """Matches the former owner's unpacked images, and the clones through which LXD mounts snapshots."""
+_LXD_ORIGIN = re.compile(r"(zombie_)?image_.+@(zombie_)?readonly|.+@(zombie_snapshot_|migration-send-)[0-9a-f-]{36}")
+"""Matches IMAGE@SNAPSHOT for the RBD snapshots that LXD keeps only for clones and transfers."""
 
 
 async def check(images: RbdImages, devices: RbdDevices) -> dict[str, str]:
@@ -36,11 +39,12 @@ async def check(images: RbdImages, devices: RbdDevices) -> dict[str, str]:
             raise unsupported(images.access.image(name))
         if name.startswith(_VOLUMES) or _DISPOSABLE.fullmatch(name):
             await devices.require_unused(name)
-    return {
+    kinds = {
         name: await _check_lxd_volume(images, devices, name)
         for name in names
         if name.startswith(_LXD_KINDS) and FILESYSTEM not in await images.metadata(name)
     }
+    return {name: kind for name, kind in kinds.items() if kind}  # Every volume of LXD has a file system.
 
 
 async def _check_lxd_volume(images: RbdImages, devices: RbdDevices, name: str) -> str:
@@ -48,7 +52,7 @@ async def _check_lxd_volume(images: RbdImages, devices: RbdDevices, name: str) -
     image = images.access.image(name)
     if name.endswith(".block"):
         raise unsupported(image)
-    if "exclusive-lock" in (await images.access.rbd_json("info", image))["features"]:
+    if "exclusive-lock" in (await images.info(name))["features"]:
         raise DriverError(
             f"Cannot recover the pool: {image} has the RBD feature exclusive-lock. Disable it, after the features that "
             'depend on it, with "rbd feature disable"'
@@ -65,9 +69,10 @@ async def _check_lxd_volume(images: RbdImages, devices: RbdDevices, name: str) -
 
 async def convert(images: RbdImages, lxd_volumes: dict[str, str], describe: DescribeLxdSnapshot) -> None:
     """Convert the volumes that `check` has returned, and delete what only the former owner needed."""
-    for name in await images.names():
-        if _DISPOSABLE.fullmatch(name):
-            await images.delete(name)
+    disposable = [name for name in await images.complete_names() if await _is_disposable(images, name)]
+    await _adopt(images, [*lxd_volumes, *disposable])
+    for name in disposable:
+        await images.delete(name)
     for name, kind in lxd_volumes.items():
         prefix, _, own = name.partition("_")
         if own == quote(unquote(own), safe=""):  # An interrupted conversion may have renamed it.
@@ -82,6 +87,35 @@ async def convert(images: RbdImages, lxd_volumes: dict[str, str], describe: Desc
                 metadata[DESCRIPTION] = encode_description(description)
             await images.snapshot_to_clone(f"{name_of(volume)}@{_LXD_SNAPSHOT}{snapshot}", name_of(target), metadata)
         await images.set_metadata(name_of(volume), FILESYSTEM, kind)  # Last, because it marks the image as converted.
+
+
+async def _is_disposable(images: RbdImages, name: str) -> bool:
+    """Return whether only the former owner needed an RBD image. Its name alone could be a coincidence."""
+    if not _DISPOSABLE.fullmatch(name):
+        return False
+    origin = (await images.info(name)).get("parent", {}).get("snapshot", "")
+    return origin.startswith(_LXD_SNAPSHOT) or await images.is_own(name) or bool(await _lxd_origins(images, name))
+
+
+async def _adopt(images: RbdImages, names: Iterable[str]) -> None:
+    """Adopt RBD images, the deleted images from which LXD has cloned them, and the snapshots that connect them."""
+    pending = list(names)
+    seen = set(pending)
+    while pending:
+        name = pending.pop()
+        await images.mark(name)
+        for snapshot in await _lxd_origins(images, name):
+            await images.retire_snapshot(snapshot)
+        origin = images.origin(await images.info(name))
+        if origin.startswith(ZOMBIE) and origin not in seen:
+            seen.add(origin)
+            pending.append(origin)
+
+
+async def _lxd_origins(images: RbdImages, name: str) -> list[str]:
+    """Return IMAGE@SNAPSHOT for each snapshot of an RBD image that LXD has made for its own purposes."""
+    snapshots = (f"{name}@{snapshot['name']}" for snapshot in await images.snapshots(name))
+    return list(filter(_LXD_ORIGIN.fullmatch, snapshots))
 
 
 async def _lxd_snapshots(images: RbdImages, name: str) -> dict[str, float]:
