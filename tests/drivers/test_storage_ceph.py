@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.storage.base import SCRATCH, Driver, Kind, Volume
 from lxdnode.drivers.storage.base_mounted import MountingDriver
 from lxdnode.drivers.storage.base_recoverable import encode_description
@@ -348,6 +348,23 @@ async def test_other_member_recovers_volume_from_interrupted_restore(ceph: Ceph,
         assert (second.path(C1) / "note").read_text() == "later"
         assert ceph.run("rbd", "ls", "swap").split() == ["container_c1", "lxd_swap", "snapshot_c1%2Fs1"]
         await second.unmount()
+
+
+async def test_foreign_snapshot_prevents_restore_and_survives_deletion(ceph: Ceph, tmp_path: Path) -> None:
+    async with ceph_pools(tmp_path, {"volume.size": "16MiB"}, "kept") as [pool]:
+        note = await pool.create_volume(C1) / "note"
+        await pool.copy_volume(C1, SNAPSHOT)
+        note.write_text("later")
+        ceph.run("rbd", "snap", "create", "--no-progress", "kept/container_c1@nightly")
+        ceph.run("rbd", "snap", "protect", "kept/container_c1@nightly")
+        with pytest.raises(RestoreRefused, match="nightly"):
+            await pool.check_restore(SNAPSHOT, C1, 0, [])
+        with pytest.raises(RestoreRefused, match="nightly"):
+            await pool.restore_volume(SNAPSHOT, C1)
+        assert note.read_text() == "later"
+        await pool.delete_volumes([SNAPSHOT, C1])
+        assert not await pool.volumes()
+    assert "@nightly" in ceph.run("rbd", "ls", "--long", "kept")
 
 
 async def test_scratch_volume_is_deleted_after_a_reboot(ceph: Ceph, tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.config import is_false, is_true, parse_size, split_list, without_empty
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import read_only_mount
 from lxdnode.drivers.storage.base import FILES, SCRATCH, Capabilities, Driver, Freezer, Kind, Resources, Volume
@@ -237,8 +237,21 @@ class Ceph(BlockDriver, RecoverableDriver):
             await self._images.flatten_if_needed(self._name(target), always=is_apart)
         return path
 
+    async def check_restore(
+        self, snapshot: Volume, volume: Volume, size: int, deleted: Collection[Volume], *, keeps_old: bool = False
+    ) -> None:
+        await super().check_restore(snapshot, volume, size, deleted, keeps_old=keeps_old)
+        await self._check_replaceable(volume, [volume, *deleted])
+
+    async def _check_replaceable(self, volume: Volume, deleted: Collection[Volume]) -> None:
+        """Raise `RestoreRefused` if replacing a volume would take something foreign with the images of `deleted`."""
+        for part in deleted:
+            if obstacle := await self._images.deletion_obstacle(self._name(part)):
+                raise RestoreRefused(f"Cannot replace {volume}: {obstacle}")
+
     @asynccontextmanager
     async def _replacing(self, volume: Volume, source: Volume) -> AsyncIterator[Volume]:
+        await self._check_replaceable(volume, [volume])
         async with super()._replacing(volume, source) as fresh:
             yield fresh
             await self._images.flatten_if_needed(self._name(fresh), always=False)

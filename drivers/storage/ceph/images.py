@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote
 
+import structlog
 import trio
 
 from lxdnode.drivers.command import retry_while_busy
@@ -26,6 +27,7 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage.base import Volume
 from lxdnode.drivers.storage.ceph.cli import CLIENT_TIMEOUT, COMMAND_TIMEOUT, NO_IMAGE, CephCli
 
+logger = structlog.get_logger(__name__)
 FILESYSTEM, MOUNT_OPTIONS, DESCRIPTION = "block.filesystem", "block.mount_options", "lxd-node:description"
 """Metadata keys of the RBD images of volumes."""
 _MARK = "lxd-node:image-id"
@@ -187,6 +189,31 @@ class RbdImages:
         if not await self.delete_if_own(name):
             raise DriverError(f"Cannot delete the volume: {self._describe_foreign(name)}")
 
+    async def deletion_obstacle(self, name: str) -> str:
+        """Return why an RBD image must not be deleted or replaced, with the remedy, or "" if it may be or is gone."""
+        try:
+            if not await self.is_own(name):
+                return self._describe_foreign(name)
+            foreign = await self._foreign_snapshots(name)
+        except DriverError as error:
+            if NO_IMAGE in str(error):
+                return ""
+            raise
+        if not foreign:
+            return ""
+        return (
+            f"the RBD image {self.access.image(name)} has snapshots that lxd-node did not create "
+            f'({", ".join(foreign)}). Remove them with "rbd snap rm" first'
+        )
+
+    async def _foreign_snapshots(self, name: str) -> list[str]:
+        """Return the names of an image's snapshots that others have made, except deleted ones that clones need."""
+        return [
+            snapshot["name"]
+            for snapshot in await self.access.rbd_json("snap", "ls", "--all", self.access.image(name))
+            if snapshot["namespace"]["type"] != "trash" and not snapshot["name"].startswith(_OWN_SNAPSHOT)
+        ]
+
     def _describe_foreign(self, name: str) -> str:
         return (
             f"the RBD image {self.access.image(name)} was neither created nor adopted by lxd-node. "
@@ -194,7 +221,7 @@ class RbdImages:
         )
 
     async def delete_if_own(self, name: str) -> bool:
-        """Delete an RBD image if it exists. If it still has clones, it is renamed and deleted with the last.
+        """Delete an RBD image if it exists. If it still has clones or foreign snapshots, it becomes a zombie.
 
         Only names that `rbd ls` lists are deleted, because an unlisted name may be a stale alias of another image.
 
@@ -222,14 +249,18 @@ class RbdImages:
         return True
 
     async def _remove(self, name: str) -> bool:
-        """Run `rbd rm`, and return False if the image must stay because it has clones.
+        """Run `rbd rm`, and return False if the image must stay because it has clones or foreign snapshots.
 
         Retries until Ceph drops the watch of a killed command that had the image open.
         """
         try:
             await retry_while_busy(lambda: self._rbd("rm", name, "--no-progress", limit=None), _BUSY, CLIENT_TIMEOUT)
         except DriverError as error:
-            if _HAS_SNAPSHOTS in str(error):  # A daemon died while cloning it, or LXD has cloned it.
+            if _HAS_SNAPSHOTS in str(error):
+                if foreign := await self._foreign_snapshots(name):
+                    logger.warning("keeping a deleted RBD image for its snapshots", image=name, snapshots=foreign)
+                    return False
+                # A daemon died while cloning it, or LXD has cloned it.
                 removed = [await self._remove_snapshot(f"{name}@{one['name']}") for one in await self.snapshots(name)]
                 return all(removed) and await self._remove(name)
             if _HAS_CLONES in str(error):
