@@ -36,6 +36,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.lab]
 ACCESS = CephCli("ceph", "admin", "p1")
 MIB = 1 << 20
 C1 = Volume(Kind.CONTAINER, "c1")
+C2 = Volume(Kind.CONTAINER, "c2")
 SNAPSHOT = Volume(Kind.SNAPSHOT, "c1/s1")
 
 
@@ -222,11 +223,41 @@ async def test_running_instance_is_copied_to_other_pool_from_a_clone(ceph: Ceph,
         assert SCRATCH not in ceph.run("rbd", "ls", "from")
 
 
-async def test_copy_from_other_pool_needs_no_flattening(ceph: Ceph, tmp_path: Path) -> None:
-    async with ceph_pools(tmp_path, {"ceph.rbd.clone_copy": "false"}, "from", "to") as (origin, target):
-        await create_history(origin, [C1])
-        await transfer.copy(target, origin, [C1], [C1])
-        await assert_same_files(origin, [C1], target, [C1])
+@pytest.mark.parametrize(
+    "config",
+    [
+        {"ceph.rbd.clone_copy": "false", "ceph.rbd.features": "striping,deep-flatten", "ceph.rbd.du": "false"},
+        {"volume.block.filesystem": "xfs", "volume.size": "320MiB", "ceph.osd.data_pool_name": "p1"},
+        {"volume.block.filesystem": "btrfs", "volume.block.mount_options": "noatime", "ceph.rbd.clone_copy": "false"},
+    ],
+    ids=["full copies", "xfs in a data pool", "btrfs"],
+)
+async def test_volumes_are_copied_from_other_driver_with_any_option(
+    images: RbdImages, tmp_path: Path, config: dict[str, str]
+) -> None:
+    volumes = instance_volumes("c1", ("s0",))
+    origin = find("dir")(tmp_path, "from", {"rsync.bwlimit": "100MiB"})
+    await origin.create()
+    await create_history(origin, volumes, MIB)
+    async with ceph_pools(tmp_path, config, "to") as [target]:
+        await transfer.copy(target, origin, volumes, volumes)
+        await transfer.copy(target, origin, [C1], [C2])  # A volume without snapshots takes another path.
+        await assert_same_files(origin, [*volumes, C1], target, [*volumes, C2])
+        async with target.read_only(volumes[0]) as path:
+            assert (path / "version").read_text() == "0"
+    await origin.delete()
+
+
+async def test_copy_that_fails_at_its_last_step_leaves_no_image(ceph: Ceph, tmp_path: Path) -> None:
+    async def fail(*_args: object, **_options: object) -> None:
+        raise DriverError("no space")
+
+    async with ceph_pools(tmp_path, {"ceph.rbd.clone_copy": "false", "volume.size": "16MiB"}, "to") as [pool]:
+        await pool.create_volume(C1)
+        with pytest.MonkeyPatch.context() as patch, pytest.raises(DriverError, match="no space"):
+            patch.setattr(RbdImages, "flatten_if_needed", fail)
+            await pool.copy_volume(C1, C2)
+        assert (await pool.volumes(), mapped_images("to")) == ([C1], ["container_c1"])
 
 
 async def test_lock_takeover_blocklists_dead_host(ceph: Ceph, images: RbdImages, tmp_path: Path) -> None:

@@ -234,7 +234,9 @@ class Ceph(BlockDriver, RecoverableDriver):
         path = await super().copy_volume(source, target, origin=origin, freezer=freezer)
         if source.kind is not Kind.IMAGE and not target.kind.is_snapshot:
             is_apart = source.kind is target.kind and is_false(self.config.get("ceph.rbd.clone_copy"))
-            await self._images.flatten_if_needed(self._name(target), always=is_apart)
+            async with Rollback() as undo:
+                undo.add(f"remove {target}", self.delete_volume, target)
+                await self._images.flatten_if_needed(self._name(target), always=is_apart)
         return path
 
     async def check_restore(
