@@ -16,12 +16,12 @@ import trio
 
 from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.storage.base import SCRATCH, Driver, Kind, Volume
-from lxdnode.drivers.storage.base_mounted import MountingDriver
 from lxdnode.drivers.storage.base_recoverable import encode_description
 from lxdnode.drivers.storage.ceph import images as module
 from lxdnode.drivers.storage.ceph import recovery
 from lxdnode.drivers.storage.ceph.cli import CephCli
 from lxdnode.drivers.storage.ceph.devices import RbdDevices
+from lxdnode.drivers.storage.ceph.driver import Ceph as CephDriver
 from lxdnode.drivers.storage.ceph.images import DESCRIPTION, DRAFT, FILESYSTEM, RbdImages
 from lxdnode.drivers.storage.ceph.osd_pool import PRISTINE, OsdPool
 from lxdnode.drivers.storage.registry import find
@@ -364,7 +364,7 @@ async def test_other_member_recovers_volume_from_interrupted_restore(ceph: Ceph,
         await original(volume, renamed)
 
     async with ceph_pools(tmp_path / "first", {"volume.size": "16MiB"}, "swap") as [first]:
-        assert isinstance(first, MountingDriver)
+        assert isinstance(first, CephDriver)
         note = await first.create_volume(C1) / "note"
         await first.copy_volume(C1, SNAPSHOT)
         note.write_text("later")
@@ -393,6 +393,9 @@ async def test_foreign_snapshot_prevents_restore_and_survives_deletion(ceph: Cep
         with pytest.raises(RestoreRefused, match="nightly"):
             await pool.restore_volume(SNAPSHOT, C1)
         assert note.read_text() == "later"
+        assert isinstance(pool, CephDriver)
+        with pytest.raises(DriverError, match="Cannot delete container volume c1: .*nightly"):
+            await pool.check_delete([SNAPSHOT, C1])
         await pool.delete_volumes([SNAPSHOT, C1])
         assert not await pool.volumes()
     assert "@nightly" in ceph.run("rbd", "ls", "--long", "kept")

@@ -1,7 +1,7 @@
 """Storage pools on Ceph, where each volume is an RBD image in an OSD pool."""
 
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from hashlib import sha256
@@ -266,6 +266,11 @@ class Ceph(BlockDriver, RecoverableDriver):
 
     async def _rename(self, volume: Volume, renamed: Volume) -> None:
         await self._images.rename(self._name(volume), self._name(renamed))
+
+    async def check_delete(self, volumes: Sequence[Volume]) -> None:
+        for volume in volumes:
+            if obstacle := await self._images.deletion_obstacle(self._name(volume)):
+                raise DriverError(f"Cannot delete {volume}: {obstacle}")
 
     async def _destroy(self, volume: Volume) -> None:
         await self._images.delete(self._name(volume))
