@@ -273,6 +273,16 @@ async def test_custom_volume_is_restored_from_snapshot(pool: Driver) -> None:
     assert [one.name for one in path.iterdir()] == ["before"] and not await pool.has_volume(snapshot)
 
 
+async def test_volume_and_snapshot_can_be_looked_at(pool: Driver) -> None:
+    (await pool.create_volume(C1) / "note").write_text("kept")
+    await pool.copy_volume(C1, SNAPSHOT)
+    for volume in (C1, SNAPSHOT):
+        async with pool.read_only(volume) as path:
+            assert (path / "note").read_text() == "kept"
+    await pool.delete_volume(SNAPSHOT)  # Nothing holds it any more.
+    assert await pool.list_local_volumes() == [C1]
+
+
 async def test_snapshot_is_renamed_with_its_container(pool: Driver) -> None:
     await pool.create_volume(C1)
     path = await pool.copy_volume(C1, SNAPSHOT)

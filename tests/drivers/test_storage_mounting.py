@@ -10,7 +10,7 @@ import trio
 from lxdnode.drivers.command import run
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import base_mounted
+from lxdnode.drivers.storage import base_mounted, read_only_mount
 from lxdnode.drivers.storage.base import Capabilities, Kind, Resources, Volume
 from lxdnode.drivers.storage.base_mounted import MountingDriver
 
@@ -146,7 +146,7 @@ async def test_volume_has_old_or_new_files_after_crash_at_any_step_of_restore(
     note.write_text("snapshot")
     await pool.copy_volume(volume, SNAPSHOT)
     note.write_text("later")
-    found = []
+    found: list[str] = []
     while await _is_killed(partial(pool.restore_volume, SNAPSHOT, volume), pool, len(found)):
         assert set(await pool.volumes()) == {volume, SNAPSHOT}
         if is_shared:
@@ -193,6 +193,15 @@ async def test_snapshot_left_mounted_by_crash_is_unmounted(pool: Files) -> None:
         base_mounted._initialized_pools.clear()
         await pool.mount()
         assert not path.is_mount()
+
+
+async def test_read_only_mount_left_by_crash_is_removed(pool: Files) -> None:
+    path = pool.mount_point / f"{read_only_mount._PREFIX}left"
+    path.mkdir()
+    await run("mount", "-t", "tmpfs", "left", path)
+    base_mounted._initialized_pools.clear()
+    await pool.mount()
+    assert not path.exists()
 
 
 async def test_read_only_or_missing_volume_recovers_at_next_start(pool: Files) -> None:
