@@ -92,7 +92,9 @@ class BlockDriver(MountingDriver):
     async def sized_for_copy(self, target: Volume, source: Volume, origin: Driver) -> Volume:
         if not isinstance(origin, BlockDriver) or target.config.get("size") or target.is_block:
             return target
-        return Volume(target.kind, target.name, {**target.config, "size": str(await origin._size(source))})
+        kind = target.config.get("block.filesystem") or self._setting("volume.block.filesystem")
+        size = max(await origin._size(source), filesystems.min_size(kind))  # The source can have another file system.
+        return Volume(target.kind, target.name, {**target.config, "size": str(size)})
 
     async def set_quota(self, volume: Volume, size: int) -> None:
         """Resize a volume and its file system. A block device always has a size, so 0 changes nothing, as in LXD."""

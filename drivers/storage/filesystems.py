@@ -28,11 +28,13 @@ class _Filesystem:
         make: mkfs command, to which the device is appended.
         grow: Returns the grow command for a device and its mount point.
         options: Options added to every mount.
+        min_size: Bytes of a device that mkfs is sure to accept.
     """
 
     make: tuple[str, ...]
     grow: Callable[[Path, Path], tuple[str | Path, ...]]
     options: tuple[str, ...] = ()
+    min_size: int = 0
 
 
 _SHRINKABLE = "ext4"
@@ -41,6 +43,7 @@ _KINDS = {
     "btrfs": _Filesystem(
         make=("mkfs.btrfs", "--quiet", "--force"),
         grow=lambda _device, path: ("btrfs", "filesystem", "resize", "max", path),
+        min_size=128 << 20,
     ),
     "ext4": _Filesystem(
         make=("mkfs.ext4", "-q", "-F", "-m", "0", "-E", "nodiscard,assume_storage_prezeroed={zeroed:d}"),
@@ -50,6 +53,7 @@ _KINDS = {
         make=("mkfs.xfs", "-q", "-f"),
         grow=lambda _device, path: ("xfs_growfs", path),
         options=("nouuid",),  # Otherwise a clone cannot be mounted alongside its origin.
+        min_size=320 << 20,
     ),
 }
 
@@ -57,6 +61,11 @@ _KINDS = {
 async def make(device: Path, kind: str, *, is_zeroed: bool) -> None:
     """Create an empty file system. With `is_zeroed`, zeroing is skipped, since it would use space in a thin pool."""
     await run(*(arg.format(zeroed=is_zeroed) for arg in _KINDS[kind].make), device)
+
+
+def min_size(kind: str) -> int:
+    """Return the bytes that a device needs for `make` to succeed."""
+    return _KINDS[kind].min_size
 
 
 async def mount(device: Path, path: Path, options: str) -> None:
