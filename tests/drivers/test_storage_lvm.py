@@ -46,9 +46,12 @@ async def test_pool_deletion_keeps_foreign_logical_volumes(group: str, tmp_path:
     run("vgchange", "--addtag", tag, group)
     place = LvmBacking(tmp_path, "p1", {"source": group, "lvm.use_thinpool": "false"})
     await place.claim("")
-    make("containers_c1", "containers_c1-s1", "database")
-    await place.release("")
-    assert volumes() == ["database"]
+    make("containers_c1", "containers_c1-s1", "database", "images_archive")
+    for entry in await place.group.details():
+        if entry.name.startswith("containers_"):
+            await place.group.adopt(entry)
+    await place.release()
+    assert volumes() == ["database", "images_archive"]
     assert not await place.is_claimed()
 
 
@@ -57,7 +60,8 @@ def clone_until(message: int, trace: Path) -> None:
     strace = ("strace", "-o", str(trace), "-e", "trace=ioctl", "-P", "/dev/mapper/control")
     disk = run("vgs", "--noheadings", "--options", "pv_name", "cut").strip()
     alone = ("--devices", disk, "--config", "activation{monitoring=0}")  # Other devices would add calls.
-    clone = ("lvcreate", *alone, "-kn", "--snapshot", "--name", "containers_c2", "cut/containers_c1")
+    target = ("--name", "containers_c2", "--addtag", "lxd-node:volume=containers_c2")
+    clone = ("lvcreate", *alone, "-kn", "--snapshot", *target, "cut/containers_c1")
     for _ in range(2):
         run(*strace, *clone)
         run("lvremove", *alone, "--force", "cut/containers_c2")

@@ -1,10 +1,10 @@
 """Create, claim and release the volume group of an LVM pool, and its loop file or block device.
 
-Ownership is recorded in a tag, so that foreign groups and volumes are never deleted, and are adopted only on request.
+Ownership is recorded in tags, so that foreign groups and volumes are never deleted, and are adopted only on request.
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from lxdnode.drivers.command import retry_while_busy, run
@@ -16,11 +16,15 @@ from lxdnode.drivers.storage import backing_device
 from lxdnode.drivers.storage.base import loop_file_path
 from lxdnode.drivers.storage.base_recoverable import require_owner_inactive
 from lxdnode.drivers.storage.lvm import recovery
-from lxdnode.drivers.storage.lvm.names import volume_of
-from lxdnode.drivers.storage.lvm.volume_group import VolumeGroup, find_by_device, find_by_tag, lvm
+from lxdnode.drivers.storage.lvm.volume_group import (
+    CREATED_TAG,
+    VolumeGroup,
+    dependent_snapshots,
+    find_by_device,
+    find_by_tag,
+    lvm,
+)
 
-_CREATED_TAG = "lxd-node:made"
-"""Tag of a volume group that was created for its pool and is deleted with it."""
 _OWNER_TAG = "lxd-node:pool:"
 _FORMER_OWNER = "former-"
 """Prefix of the owner tag of a pool from which another pool has taken the volume group over."""
@@ -97,12 +101,12 @@ class LvmBacking:
             undo.add(f"remove {self._file}", self._remove_file)
             backing_device.create_sparse_file(self._file, size)
             await self.attach()
-            await self.group.create(Path(await backing_device.loop_of(self._file)), (_CREATED_TAG, self._tag))
+            await self.group.create(Path(await backing_device.loop_of(self._file)), (CREATED_TAG, self._tag))
 
     async def _make_on_device(self, device: Path) -> None:
         if not await self._is_mine():  # A daemon may have created it and died before recording the pool.
             await backing_device.require_blank(device)
-            await self.group.create(device, (_CREATED_TAG, self._tag))
+            await self.group.create(device, (CREATED_TAG, self._tag))
 
     async def _is_mine(self) -> bool:
         """Return whether the volume group exists, raising `DriverError` if it is not this pool's."""
@@ -122,15 +126,28 @@ class LvmBacking:
             return
         if others := [tag.removeprefix(_OWNER_TAG) for tag in tags if tag.startswith(_OWNER_TAG)]:
             raise DriverError(f'LXD already uses volume group "{group.name}" for pool "{others[0]}"')
-        foreign = set(await group.volumes()) - {thin_pool}
-        if foreign and not self.is_reused:
+        listing = await group.details()
+        if recovery.storage_volumes(listing, is_from_lxd=_LXD_TAG in tags):
+            raise DriverError(
+                f'volume group "{group.name}" has the volumes of another pool: set source.recover=true to use them'
+            )
+        if any(entry.name != thin_pool for entry in listing) and not self.is_reused:
             raise DriverError(
                 f'volume group "{group.name}" is not empty: set lvm.vg.force_reuse=true to share it, or '
                 "source.recover=true to use the volumes in it"
             )
-        if ambiguous := sorted(name for name in foreign if volume_of(name) is not None):
-            raise DriverError(f'volume group "{group.name}" has "{ambiguous[0]}", which is named like a storage volume')
         await group.tag(self._tag)
+
+    async def claim_thin_pool(self, name: str, striping: Sequence[str]) -> None:
+        """Create the thin pool in a claimed volume group, or adopt it. `striping` is from `striping_options`."""
+        existing = next((entry for entry in await self.group.details() if entry.name == name), None)
+        if existing is None:
+            metadata = parse_size(self._config.get("lvm.thinpool_metadata_size", ""))
+            await self.group.create_thin_pool(name, metadata, striping)
+        elif existing.is_thin_pool:
+            await self.group.adopt(existing)
+        else:
+            raise DriverError(f"{self.group.name}/{name} is not a thin pool. Specify a different lvm.thinpool_name")
 
     async def find_existing(self) -> dict[str, str]:
         """Find the volume group of a pool that is being recovered, and return the configuration keys that locate it."""
@@ -151,16 +168,23 @@ class LvmBacking:
             raise DriverError(f'Cannot recover the pool: its volume group is "{name}". Do not set lvm.vg_name')
         return {"source": str(self._file) if self._is_loop_backed else name, "size": size, "lvm.vg_name": name}
 
+    async def is_from_lxd(self) -> bool:
+        """Return whether the volume group may have volumes of LXD, which can be recognized only by their names."""
+        tags = await self.group.tags() or []
+        return _LXD_TAG in tags or not any(tag.startswith(_OWNER_TAG) for tag in tags)
+
     async def take_over(self) -> None:
-        """Claim the volume group of an existing pool that is not in use, whoever has claimed it before."""
+        """Claim the volume group and the volumes of an existing pool that is not in use, whoever has had them."""
         tags = await self.group.tags() or []
         owners = {tag for tag in tags if tag.startswith(_OWNER_TAG)}
         await require_owner_inactive("lvm", lambda state, pool: _owner_tag(state, pool) in owners)
-        await recovery.check(self.group, self._config, is_from_lxd=_LXD_TAG in tags or not owners)
+        # Before the group gets its new owner, after which a repeated attempt would recognize only marked volumes.
+        for entry in await recovery.check(self.group, self._config, is_from_lxd=await self.is_from_lxd()):
+            await self.group.adopt(entry)
         others = owners - {self._tag}
         old = others | {_LXD_TAG, _FORMER_OWNER + self._tag}
         # The loop file is deleted with the pool.
-        new = {self._tag, *(_FORMER_OWNER + tag for tag in others), *([_CREATED_TAG] if self._is_loop_backed else [])}
+        new = {self._tag, *(_FORMER_OWNER + tag for tag in others), *([CREATED_TAG] if self._is_loop_backed else [])}
         await self.group.replace_tags(sorted(old), sorted(new))
 
     async def require_not_taken_over(self) -> None:
@@ -169,26 +193,34 @@ class LvmBacking:
         if self._tag not in tags and _FORMER_OWNER + self._tag in tags:
             raise DriverError(f'Another pool has taken over volume group "{self.group.name}" from pool "{self._pool}"')
 
-    async def release(self, thin_pool: str) -> None:
+    async def release(self) -> None:
         """Delete the volume group and its loop file, or only the pool's volumes if the group was adopted or shared."""
         tags = await self.group.tags() or []
-        names = await self.group.volumes() if tags else []
-        foreign = [name for name in names if name != thin_pool and volume_of(name) is None]
-        if self._tag in tags and _CREATED_TAG in tags and not foreign:
+        has_foreign = bool(tags) and not all(entry.is_own for entry in await self.group.details())
+        if self._tag in tags and CREATED_TAG in tags and not has_foreign:
             await self.group.remove()
         elif self._tag in tags:
-            await self._clear(thin_pool)
-            await self.group.replace_tags([self._tag, _CREATED_TAG], [])
-        if not foreign:
+            await self._clear()
+            await self.group.replace_tags([self._tag, CREATED_TAG], [])
+        if not has_foreign:
             await self._remove_file()
 
-    async def _clear(self, thin_pool: str) -> None:
-        """Delete the pool's logical volumes, keeping foreign ones and the thin pool if they use it."""
-        for name in await self.group.volumes():
-            if volume_of(name) is not None:
-                await self.group.delete(name)
-        if thin_pool and not await self.group.volumes(thin_pool):
-            await self.group.delete(thin_pool)
+    async def _clear(self) -> None:
+        """Delete the pool's logical volumes, and the thin pool if it was created for them.
+
+        Whatever a foreign volume depends on is kept, and is foreign from then on.
+        """
+        listing = await self.group.details()
+        for entry in listing:
+            if entry.is_own and not entry.is_thin_pool and not dependent_snapshots(entry, listing):
+                await self.group.delete(entry.name)
+        remaining = await self.group.details()
+        used = {entry.thin_pool for entry in remaining}
+        for entry in (entry for entry in remaining if entry.is_own):
+            if entry.is_thin_pool and CREATED_TAG in entry.tags and entry.name not in used:
+                await self.group.delete(entry.name)
+            else:
+                await self.group.disown(entry)
 
     async def _remove_file(self) -> None:
         await self.detach()
@@ -199,9 +231,8 @@ class LvmBacking:
         name = await find_by_tag(self._tag)
         if name and name != self.group.name:
             await lvm("vgrename", name, self.group.name)
-        existing = await self.group.thin_pool() if name and not self.is_reused else ""
-        if existing and thin_pool and existing != thin_pool:
-            await self.group.rename(existing, thin_pool)
+        if name and thin_pool and not self.is_reused:
+            await self.group.rename_thin_pool(thin_pool)
 
     # The loop device.
 

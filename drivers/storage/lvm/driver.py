@@ -1,6 +1,6 @@
 """Storage pools on LVM, in a new volume group or in the free space of an existing one."""
 
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import ClassVar
@@ -61,9 +61,8 @@ class Lvm(BlockDriver, RecoverableDriver):
         own = Lvm(self._state, self.pool, without_empty({**self.config, **await self._backing.claim(self._thin_pool)}))
         async with Rollback() as undo:
             undo.add(f"remove the storage pool {self.pool}", own.delete if is_new else own.unmount)
-            if self._thin_pool and self._thin_pool not in await own._group.volumes():
-                metadata = parse_size(self.config.get("lvm.thinpool_metadata_size", ""))
-                await own._group.create_thin_pool(self._thin_pool, metadata, self._striping({}))
+            if self._thin_pool:
+                await own._backing.claim_thin_pool(self._thin_pool, self._striping({}))
             await own.mount()
         return own.config
 
@@ -72,7 +71,9 @@ class Lvm(BlockDriver, RecoverableDriver):
             if not await self._backing.is_attached():
                 undo.add("detach the loop file", self._backing.detach)
             config = {**self.config, **await self._backing.find_existing()}
-            config["lvm.thinpool_name"] = await recovery.find_thin_pool(VolumeGroup(config["lvm.vg_name"]), config)
+            found = LvmBacking(self._state, self.pool, config)
+            is_from_lxd = await found.is_from_lxd()
+            config["lvm.thinpool_name"] = await recovery.find_thin_pool(found.group, config, is_from_lxd=is_from_lxd)
             own = Lvm(self._state, self.pool, without_empty(config))
             if not (self.is_mounted and await own._backing.is_claimed()):  # Else an interrupted attempt mounted it.
                 await own._backing.take_over()
@@ -85,18 +86,18 @@ class Lvm(BlockDriver, RecoverableDriver):
         await self._backing.attach()
         await self._backing.rename(self._thin_pool)  # Complete a rename that may have been interrupted.
         await self._unmount_all()
-        await self._backing.release(self._thin_pool)
+        await self._backing.release()
 
     async def _attach(self) -> None:
         await self._backing.attach()
         await self._backing.require_not_taken_over()
         await self._backing.rename(self._thin_pool)
-        if self._backing.is_reused and self._thin_pool and self._thin_pool not in await self._group.volumes():
+        if self._backing.is_reused and self._thin_pool and self._thin_pool != await self._group.thin_pool():
             raise DriverError(f'The thin pool "{self._thin_pool}" is missing: lvm.vg.force_reuse forbids renames')
         await self._group.activate(True)
 
     async def _detach(self) -> None:
-        if not self._backing.is_reused:  # Otherwise other programs use its volumes too.
+        if not self._backing.is_reused:  # Otherwise other programs may use its thin pool too.
             await self._group.activate(False)
         await self._backing.detach()
 
@@ -204,6 +205,19 @@ class Lvm(BlockDriver, RecoverableDriver):
             if trio.current_time() > deadline:
                 raise DriverError(f"{device} is in use. Stop whatever uses it first")
             await trio.sleep(0.1)
+
+    @asynccontextmanager
+    async def _replacing(self, volume: Volume, source: Volume) -> AsyncIterator[Volume]:
+        await self.check_delete([volume])
+        async with super()._replacing(volume, source) as fresh:
+            yield fresh
+
+    async def check_delete(self, volumes: Sequence[Volume]) -> None:
+        await self._group.check_delete([name_of(volume) for volume in volumes])
+
+    async def delete_volume(self, volume: Volume) -> None:
+        await self.check_delete([volume])  # A refusal must leave the volume mounted.
+        await super().delete_volume(volume)
 
     async def _rename(self, volume: Volume, renamed: Volume) -> None:
         await self._group.rename(name_of(volume), name_of(renamed))

@@ -4,6 +4,7 @@ LXD's volumes are skipped at activation, and its snapshots are read-only. Their 
 custom volumes and for names with a plus sign. Functions raise `DriverError` on failure, and can be repeated.
 """
 
+import re
 from collections.abc import Iterable, Mapping
 
 from lxdnode.drivers.config import is_false, is_true
@@ -15,12 +16,18 @@ from lxdnode.drivers.storage.lvm.names import lxd_volume_of, name_of, volume_of
 from lxdnode.drivers.storage.lvm.volume_group import LogicalVolume, VolumeGroup
 
 _COPY_INSTEAD = 'Delete its snapshots with LXD first, or transfer the pool\'s contents with "lxc copy"'
+_LXD_NAME = re.compile(r"containers_.+|custom_[^_]+_.+|images_[0-9a-f]{64}.*")
+"""Matches LXD's logical volumes. The name of a custom volume starts with its project."""
 
 
-async def check(group: VolumeGroup, config: Mapping[str, str], *, is_from_lxd: bool) -> None:
-    """Check that a pool can take over a volume group. `config` must name the thin pool, if there is one."""
+async def check(group: VolumeGroup, config: Mapping[str, str], *, is_from_lxd: bool) -> list[LogicalVolume]:
+    """Check that a pool can take over a volume group, and return the volumes and the thin pool to adopt.
+
+    `config` must name the thin pool, if there is one.
+    """
     listing = await group.details()
-    own = _storage_volumes(listing)
+    own = storage_volumes(listing, is_from_lxd=is_from_lxd)
+    thin_pools = [entry for entry in listing if entry.name == config.get("lvm.thinpool_name")]
     for entry in listing:
         is_block = entry.name.startswith("custom_") and entry.name.endswith(".block")
         if is_from_lxd and (is_block or entry.name.startswith(("virtual-machines_", "buckets_"))):
@@ -29,7 +36,7 @@ async def check(group: VolumeGroup, config: Mapping[str, str], *, is_from_lxd: b
         _require_unused(group, entry.name)
         if entry.origin and not entry.thin_pool:  # It would be deleted whenever its origin is replaced.
             raise DriverError(f"Cannot recover the pool: {entry.origin} is not a thin volume. {_COPY_INSTEAD}")
-    foreign = [entry.name for entry in listing if entry not in own and entry.name != config.get("lvm.thinpool_name")]
+    foreign = [entry.name for entry in listing if entry not in own and entry not in thin_pools]
     if foreign and not is_true(config.get("lvm.vg.force_reuse")):
         raise DriverError(
             f'Cannot recover the pool: volume group "{group.name}" also has "{foreign[0]}". '
@@ -40,11 +47,13 @@ async def check(group: VolumeGroup, config: Mapping[str, str], *, is_from_lxd: b
         await group.activate_volume(entry.name)
         if not filesystems.can_mount_clone(kind := await filesystems.kind_of(group.device(entry.name))):
             raise DriverError(f"Cannot recover the pool: {entry.name} uses {kind}. {_COPY_INSTEAD}")
+    return [*own, *thin_pools]
 
 
-def _storage_volumes(listing: Iterable[LogicalVolume]) -> dict[LogicalVolume, Volume]:
-    """Return the logical volumes that have the name of a storage volume, here or in LXD."""
-    return {entry: volume for entry in listing if (volume := volume_of(entry.name) or lxd_volume_of(entry.name))}
+def storage_volumes(listing: Iterable[LogicalVolume], *, is_from_lxd: bool) -> dict[LogicalVolume, Volume]:
+    """Return the logical volumes that are marked as ours, and with `is_from_lxd` those that have LXD's names."""
+    candidates = (entry for entry in listing if entry.is_own or (is_from_lxd and _LXD_NAME.fullmatch(entry.name)))
+    return {entry: volume for entry in candidates if (volume := volume_of(entry.name) or lxd_volume_of(entry.name))}
 
 
 def _require_unused(group: VolumeGroup, name: str) -> None:
@@ -56,12 +65,14 @@ def _require_unused(group: VolumeGroup, name: str) -> None:
         )
 
 
-async def find_thin_pool(group: VolumeGroup, config: Mapping[str, str]) -> str:
+async def find_thin_pool(group: VolumeGroup, config: Mapping[str, str], *, is_from_lxd: bool) -> str:
     """Return the thin pool that holds a group's volumes, or "". Raise `DriverError` if `config` contradicts it."""
     listing = await group.details()
-    own = _storage_volumes(listing)
+    own = storage_volumes(listing, is_from_lxd=is_from_lxd)
     wanted, is_thin = config.get("lvm.thinpool_name"), not is_false(config.get("lvm.use_thinpool"))
-    candidates = {entry.thin_pool for entry in own} or {entry.name for entry in listing if entry.is_thin_pool}
+    thin_pools = [entry for entry in listing if entry.is_thin_pool]
+    marked = {entry.name for entry in thin_pools if entry.is_own}
+    candidates = {entry.thin_pool for entry in own} or marked or {entry.name for entry in thin_pools}
     if not own and not is_thin:
         return ""
     if not own and wanted in candidates:
@@ -77,8 +88,8 @@ async def find_thin_pool(group: VolumeGroup, config: Mapping[str, str]) -> str:
 
 
 async def convert_lxd_layout(group: VolumeGroup, describe: DescribeLxdSnapshot) -> None:
-    """Convert the unmounted logical volumes that LXD wrote. Those that this driver wrote are not changed."""
-    own = _storage_volumes(await group.details())
+    """Convert the adopted logical volumes that LXD wrote. Those that this driver wrote are not changed."""
+    own = storage_volumes(await group.details(), is_from_lxd=False)
     await group.change([entry.name for entry in own if entry.is_skipped], "--setactivationskip", "n")
     await group.change([entry.name for entry in own if entry.is_read_only], "--permission", "rw")
     for entry, volume in own.items():

@@ -1,12 +1,16 @@
 """Manage LVM volume groups and logical volumes with the LVM commands. Sizes are in bytes.
 
+A volume group can be shared with other programs, so each of our logical volumes has a tag that repeats its name. Only
+such volumes are listed, activated, changed and deleted. Rejected: the same tag for all volumes, which a backup tool may
+copy to its snapshots.
+
 After a power loss, a snapshot that the kernel created but did not count is repaired by correcting the count. Rejected:
 deleting it by device ID, which destroys data if the guess is wrong.
 """
 
 import json
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
@@ -26,6 +30,12 @@ _SETTINGS = ("--config", "activation{monitoring=0 error_when_full=1}")
 """Disable monitoring, since our thin pools already fill their volume group. Make writes to a full pool fail immediately
 instead of blocking for a minute.
 """
+CREATED_TAG = "lxd-node:made"
+"""Tag of a volume group or thin pool that was created for its pool and is deleted with it."""
+_THIN_POOL_TAG = "lxd-node:thin-pool"
+"""Tag of the thin pool that a pool uses."""
+_VOLUME_TAG = "lxd-node:volume="
+"""Prefix of the tag that marks a logical volume as ours. The name of the logical volume follows."""
 _OPTIONS_TAG = "lxd-node:options="
 """Prefix of the tag that stores a logical volume's mount options. Tags cannot contain commas."""
 _DESCRIPTION_TAG = "lxd-node:description="
@@ -55,6 +65,7 @@ class LogicalVolume:
         thin_pool: The thin pool that holds its data, or "".
         origin: The logical volume of which it is a snapshot, or "".
         is_skipped: Activating the volume group does not activate it.
+        tags: Its LVM tags.
     """
 
     name: str
@@ -64,6 +75,12 @@ class LogicalVolume:
     is_thin_pool: bool
     is_read_only: bool
     is_skipped: bool
+    tags: tuple[str, ...]
+
+    @property
+    def is_own(self) -> bool:
+        """Whether a pool has created or adopted this logical volume or thin pool."""
+        return (_THIN_POOL_TAG if self.is_thin_pool else _VOLUME_TAG + self.name) in self.tags
 
 
 async def lvm(*args: str | Path) -> bytes:
@@ -94,6 +111,17 @@ def _tag_options(old: Iterable[str], new: Iterable[str]) -> list[str]:
 def _tag_value(tags: str, prefix: str) -> str:
     """Return the rest of the tag that starts with `prefix` in a comma-separated list, or ""."""
     return next((tag.removeprefix(prefix) for tag in tags.split(",") if tag.startswith(prefix)), "")
+
+
+def _is_own(row: Mapping[str, str]) -> bool:
+    """Return whether a report's row with `lv_name` and `lv_tags` is that of one of our volumes."""
+    return _VOLUME_TAG + row["lv_name"] in row["lv_tags"].split(",")
+
+
+def dependent_snapshots(volume: LogicalVolume, listing: Iterable[LogicalVolume]) -> list[str]:
+    """Return the snapshots that `lvremove` would delete with a logical volume. We never create such snapshots."""
+    snapshots = (entry for entry in listing if entry.origin == volume.name)
+    return [entry.name for entry in snapshots if not entry.thin_pool or entry.thin_pool != volume.thin_pool]
 
 
 def _metadata_for(size: int) -> int:
@@ -197,23 +225,44 @@ class VolumeGroup:
             await run_uninterruptible("dmsetup", "message", "--major", major, "--minor", minor, "0", message)
 
     async def activate(self, on: bool) -> None:
-        """Activate or deactivate all logical volumes.
+        """Activate or deactivate our logical volumes and our thin pool.
 
         A volume whose creation was interrupted by a power loss gets no device, but can still be deleted.
         """
+        own = [f"{self.name}/{entry.name}" for entry in await self.details() if entry.is_own]
         try:
-            await _lvm_retrying("vgchange", "--activate", "y" if on else "n", self.name)
+            if own:
+                await _lvm_retrying("lvchange", "--activate", "y" if on else "n", *own)
         except DriverError as error:
             if _MISSING_FROM_POOL not in str(error):
                 raise
 
-    async def volumes(self, thin_pool: str = "") -> list[str]:
-        """Return the names of all logical volumes, or only of those in `thin_pool`."""
-        rows = await _report("lvs", "lv", "lv_name,pool_lv", self.name)
-        return [stat_result["lv_name"] for stat_result in rows if not thin_pool or stat_result["pool_lv"] == thin_pool]
+    async def volumes(self) -> list[str]:
+        """Return the names of our logical volumes, without the thin pool."""
+        return [row["lv_name"] for row in await _report("lvs", "lv", "lv_name,lv_tags", self.name) if _is_own(row)]
+
+    async def _attributes(self, volume: str, *fields: str) -> dict[str, str]:
+        """Return the tags and other fields of a logical volume, or raise `DriverError` if it is not ours."""
+        rows = await _report("lvs", "lv", ",".join(("lv_name", "lv_tags", *fields)), f"{self.name}/{volume}")
+        if not _is_own(rows[-1]):  # A field of a segment gives one row for each segment.
+            raise DriverError(
+                f"The logical volume {self.name}/{volume} does not belong to the storage pool. Rename it with lvrename"
+            )
+        return rows[-1]
+
+    async def adopt(self, entry: LogicalVolume) -> None:
+        """Mark an existing logical volume or thin pool as ours."""
+        if not entry.is_own:
+            await self.change(
+                [entry.name], "--addtag", _THIN_POOL_TAG if entry.is_thin_pool else _VOLUME_TAG + entry.name
+            )
+
+    async def disown(self, entry: LogicalVolume) -> None:
+        """Remove the marks of ownership from a logical volume or thin pool."""
+        await self.change([entry.name], *_tag_options([_THIN_POOL_TAG, CREATED_TAG, _VOLUME_TAG + entry.name], []))
 
     async def details(self) -> list[LogicalVolume]:
-        """Return the attributes of all logical volumes."""
+        """Return the attributes of all logical volumes, including foreign ones."""
         return [
             LogicalVolume(
                 name=row["lv_name"],
@@ -223,8 +272,9 @@ class VolumeGroup:
                 is_thin_pool=row["lv_attr"][0] == "t",
                 is_read_only=row["lv_attr"][1] == "r",
                 is_skipped=row["lv_attr"][9] == "k",
+                tags=tuple(row["lv_tags"].split(",")),
             )
-            for row in await _report("lvs", "lv", "lv_name,pool_lv,origin,lv_time,lv_attr", self.name)
+            for row in await _report("lvs", "lv", "lv_name,pool_lv,origin,lv_time,lv_attr,lv_tags", self.name)
         ]
 
     async def activate_volume(self, volume: str) -> None:
@@ -236,22 +286,21 @@ class VolumeGroup:
         if volumes:
             await self._change("lvchange", *options, *(f"{self.name}/{volume}" for volume in volumes))
 
-    async def descriptions(self, volume: str = "") -> dict[str, str]:
-        """Return the encoded description of each logical volume, or only of `volume`. It is "" if there is none."""
-        rows = await _report("lvs", "lv", "lv_name,lv_tags", f"{self.name}/{volume}" if volume else self.name)
-        return {row["lv_name"]: _tag_value(row["lv_tags"], _DESCRIPTION_TAG) for row in rows}
+    async def descriptions(self) -> dict[str, str]:
+        """Return the encoded description of each of our logical volumes. It is "" if there is none."""
+        rows = await _report("lvs", "lv", "lv_name,lv_tags", self.name)
+        return {row["lv_name"]: _tag_value(row["lv_tags"], _DESCRIPTION_TAG) for row in rows if _is_own(row)}
 
     async def set_description(self, volume: str, encoded: str) -> None:
         """Store the encoded description of a logical volume in a tag."""
-        if (old := (await self.descriptions(volume))[volume]) != encoded:
+        if (old := _tag_value((await self._attributes(volume))["lv_tags"], _DESCRIPTION_TAG)) != encoded:
             await self.change(
                 [volume], *_tag_options([_DESCRIPTION_TAG + old] if old else [], [_DESCRIPTION_TAG + encoded])
             )
 
     async def size(self, volume: str) -> int:
         """Return the size of a logical volume in bytes."""
-        [row] = await _report("lvs", "lv", "lv_size", f"{self.name}/{volume}")
-        return int(row["lv_size"])
+        return int((await self._attributes(volume, "lv_size"))["lv_size"])
 
     async def rounded(self, size: int) -> int:
         """Round a size up to a multiple of the volume group's extent size."""
@@ -271,14 +320,12 @@ class VolumeGroup:
         return Usage(int(group["vg_size"]) - int(group["vg_free"]), int(group["vg_size"]))
 
     async def thin_pool(self) -> str:
-        """Return the name of the volume group's thin pool, or "" if it has none."""
-        rows = await _report("lvs", "lv", "lv_name,segtype", self.name)
-        return next((str(stat_result["lv_name"]) for stat_result in rows if stat_result["segtype"] == "thin-pool"), "")
+        """Return the name of our thin pool, or "" if the volume group has none."""
+        return next((entry.name for entry in await self.details() if entry.is_thin_pool and entry.is_own), "")
 
     async def options(self, volume: str) -> str:
         """Return the mount options stored for a logical volume, or "" if there are none."""
-        [row] = await _report("lvs", "lv", "lv_tags", f"{self.name}/{volume}")
-        return _tag_value(row["lv_tags"], _OPTIONS_TAG).replace("&", ",")
+        return _tag_value((await self._attributes(volume))["lv_tags"], _OPTIONS_TAG).replace("&", ",")
 
     async def set_options(self, volume: str, options: str) -> None:
         """Store the mount options of a logical volume in a tag."""
@@ -298,6 +345,7 @@ class VolumeGroup:
         metadata = metadata or _metadata_for((await self.usage()).total)
         await self._change(
             *("lvcreate", "--yes", "--type", "thin-pool", "--extents", "100%FREE", *striping),
+            *_tag_options([], [_THIN_POOL_TAG, CREATED_TAG]),
             *("--poolmetadatasize", _sectors(metadata), "--name", name, self.name),
         )
 
@@ -320,22 +368,54 @@ class VolumeGroup:
             if thin_pool
             else ("--size", _sectors(size), *striping)
         )
-        await self._change("lvcreate", "--yes", "--wipesignatures", "y", *size_args, "--name", volume, self.name)
+        await self._create(volume, "--wipesignatures", "y", *size_args, self.name)
 
     async def snapshot(self, source: str, target: str) -> None:
         """Create a thin snapshot of a logical volume."""
-        args = ("--snapshot", "--setactivationskip", "n", "--name", target, f"{self.name}/{source}")
-        await self._change("lvcreate", "--yes", *args)
+        await self._attributes(source)
+        await self._create(target, "--snapshot", "--setactivationskip", "n", f"{self.name}/{source}")
+
+    async def _create(self, volume: str, *args: str) -> None:
+        await self._change("lvcreate", "--yes", "--name", volume, "--addtag", _VOLUME_TAG + volume, *args)
 
     async def resize(self, volume: str, size: int) -> None:
         """Resize a logical volume without regard to its contents."""
         await self._change("lvresize", "--force", "--yes", "--size", _sectors(size), f"{self.name}/{volume}")
 
     async def rename(self, volume: str, name: str) -> None:
-        """Rename a logical volume."""
+        """Rename a logical volume.
+
+        `lvrename` cannot change tags, so the volume first gets the tags of both names. The next rename removes the tag
+        of the former name.
+        """
+        marks = {_VOLUME_TAG + volume, _VOLUME_TAG + name}
+        tags = (await self._attributes(volume))["lv_tags"].split(",")
+        stale = [tag for tag in tags if tag.startswith(_VOLUME_TAG) and tag not in marks]
+        await self.change([volume], *_tag_options(stale, [_VOLUME_TAG + name]))
         await self._change("lvrename", self.name, volume, name)
 
+    async def rename_thin_pool(self, name: str) -> None:
+        """Rename our thin pool, if the volume group has one."""
+        if (existing := await self.thin_pool()) not in ("", name):
+            await self._change("lvrename", self.name, existing, name)
+
+    async def check_delete(self, volumes: Collection[str]) -> list[str]:
+        """Return those of `volumes` that exist and are ours.
+
+        Raises:
+            DriverError: Deleting one of them would also delete a foreign snapshot.
+        """
+        listing = await self.details()
+        own = [entry for entry in listing if entry.name in volumes and entry.is_own]
+        for entry in own:
+            if snapshots := dependent_snapshots(entry, listing):
+                raise DriverError(
+                    f"The snapshot {self.name}/{snapshots[0]} was not created by lxd-node, and would be lost with "
+                    f"{self.name}/{entry.name}. Remove the snapshot with lvremove first"
+                )
+        return [entry.name for entry in own]
+
     async def delete(self, volume: str) -> None:
-        """Delete a logical volume if it exists."""
-        if volume in await self.volumes():
+        """Delete a logical volume or thin pool if it exists and is ours."""
+        if await self.check_delete([volume]):
             await self._change("lvremove", "--force", "--yes", f"{self.name}/{volume}")

@@ -88,6 +88,11 @@ def listing(driver: str, source: str, field: str) -> list[str]:
     return run(*command, field, source).split()
 
 
+def is_description(text: str) -> bool:
+    """Return whether a ZFS property is set, or the tags of a logical volume include a description."""
+    return "lxd-node:description=" in text if "lxd-node:" in text else text != "-"
+
+
 def test_pool_of_lxd_is_recovered(driver: str, ours: Daemon, lxd: Lxd, image: bytes) -> None:
     old, config = "lxdn-old", {"source.recover": "true"}
     keys = {"zfs.pool_name": old} if driver == "zfs" else {"lvm.vg_name": old, "volume.size": "64MiB"}
@@ -156,7 +161,7 @@ def test_pool_of_another_server_is_recovered(
         change_and_snapshot(lost, "old", note(lost, "old"))
         backup = lost.mounted / "storage-pools/old/containers/web-1/backup.yaml"
         within(30, "backup.yaml", lambda: "user.note: later" in backup.read_text())
-        within(30, "the descriptions", lambda: sum(text != "-" for text in listing(driver, source, field)) == 2)
+        within(30, "the descriptions", lambda: sum(map(is_description, listing(driver, source, field))) == 2)
         lost.kill()
         lost.clean_up()
 
