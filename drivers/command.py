@@ -32,7 +32,7 @@ _PACKAGES = {
     "bubblewrap": "bwrap",
     "ceph-common": "ceph|rados|rbd",
     "dnsmasq-base": "dnsmasq",
-    "e2fsprogs": r"e2fsck|mkfs\.ext4|resize2fs",
+    "e2fsprogs": r"e2fsck|e2image|mkfs\.ext4|resize2fs",
     "iproute2": "bridge|ip|tc",
     "kmod": "modprobe",
     "lvm2": r"(lv|pv|vg)\w+",

@@ -1,18 +1,31 @@
 """Base class for storage drivers whose volumes are block devices with their own file system.
 
 It decides which volumes can be cloned, and how they are resized and mounted. Subclasses provide the devices.
+
+A volume is never shrunk or restored in place, because a pool that fills meanwhile would leave it corrupt or mixed. That
+work is done on a draft, which replaces the volume when it is complete. A draft is an image volume, so that it is
+mounted only on demand and is never listed as an orphan.
 """
 
+import os
+import uuid
 from abc import abstractmethod
 from pathlib import Path
 
+import structlog
+import trio
+
 from lxdnode.drivers.config import format_size, parse_size
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import block_volume_files, filesystems
-from lxdnode.drivers.storage.base import Driver, Volume
+from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.storage import block_volume_files, filesystems, fsutil
+from lxdnode.drivers.storage.base import Driver, Kind, Volume
 from lxdnode.drivers.storage.base_mounted import MountingDriver
 from lxdnode.drivers.storage.keys import POOL
 
+logger = structlog.get_logger(__name__)
+_DRAFT = ".draft-"
+"""Prefix of the names of drafts."""
 _ALWAYS_ALLOWED_SIZE, _MAX_OVERCOMMIT = 2**40, 10
 """Volume size in bytes that is always allowed, and the multiple of the pool's size allowed beyond that. A backup or
 another server may choose the size, and Ceph visits every possible object to delete a volume.
@@ -58,11 +71,19 @@ class BlockDriver(MountingDriver):
     def _setting(self, key: str) -> str:
         return POOL.value(self.config, key)
 
+    async def _delete_stale(self) -> None:
+        try:
+            for volume in await self._list_volumes():
+                if volume.kind is Kind.IMAGE and volume.name.startswith(_DRAFT):
+                    await self.delete_volume(volume)
+        except DriverError as error:
+            logger.warning("failed to delete a temporary volume", pool=self.pool, error=str(error))
+
     async def _can_clone(self, source: Volume, target: Volume) -> bool:
         kind, size = await self._filesystem_type(source), _device_size(target)
         if not filesystems.can_mount_clone(kind):
             return False
-        return not size or filesystems.can_shrink(kind) or size >= await self._size(source)
+        return not size or filesystems.can_shrink(kind) or not await self.exceeds(source, size)
 
     async def _make(self, volume: Volume) -> None:
         kind = volume.config.get("block.filesystem") or self._setting("volume.block.filesystem")
@@ -106,11 +127,73 @@ class BlockDriver(MountingDriver):
                 await self._check_size(volume, size)
                 await self._resize(volume, size)
             # Even if the size is unchanged: a daemon may have died between the two steps.
-            await filesystems.grow(await self._open(volume), self.path(volume))
+            async with self.mounted(volume) as path:
+                await filesystems.grow(await self._open(volume), path)
+                if size > old:
+                    await fsutil.sync(path)
             return
-        async with self._unmounted(volume):
-            await filesystems.shrink(await self._open(volume), size)
-            await self._resize(volume, size)
+        kind = await self._filesystem_type(volume)
+        if not filesystems.can_shrink(kind):
+            raise DriverError(
+                "Only volumes with ext4 can be shrunk. Copy this volume's contents to a smaller volume instead"
+            )
+        config = {"size": str(size), "block.filesystem": kind, "block.mount_options": await self._options(volume)}
+        async with self._replacing(Volume(volume.kind, volume.name, {**volume.config, **config}), volume):
+            pass
+
+    async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
+        """Restore a volume with the `size` in its configuration, or without one, with the size of the snapshot.
+
+        A disk is never shrunk. The volume keeps its file system type, which a file-by-file snapshot may not have.
+        """
+        size = _device_size(volume)
+        if volume.is_block or not size:
+            size = max(size, await self._size(snapshot))
+        kind = await self._filesystem_type(volume) if volume in await self._list_volumes() else ""
+        config = {"size": str(size), "block.filesystem": kind or await self._filesystem_type(snapshot)}
+        await super().restore_volume(snapshot, Volume(volume.kind, volume.name, {**volume.config, **config}))
+
+    async def _make_replacement(self, source: Volume, fresh: Volume) -> None:
+        """Create `fresh` with the files of `source`, and with its configured `size` and `block.filesystem`."""
+        kind = fresh.config["block.filesystem"]
+        old = await self._size(source)
+        size = await self._rounded(_device_size(fresh))
+        can_clone = kind == await self._filesystem_type(source) and await self._can_clone(source, fresh)
+        if can_clone and size == old:
+            await self._clone(source, fresh)
+            return
+        draft = Volume(Kind.IMAGE, f"{_DRAFT}{uuid.uuid4().hex}", fresh.config)
+        async with Rollback() as undo:
+            undo.add(f"remove {draft}", self.delete_volume, draft)
+            if can_clone:
+                await self._clone(source, draft)
+                await self._fit(draft, size)
+            elif source.kind.is_snapshot:
+                await self._copy_files(source, draft, self, None)
+            else:  # A shrink must also keep what a copy of the files would lose, such as their immutable flags.
+                await self._create_device(draft, old, kind)
+                await self.configure_volume(draft)
+                await filesystems.copy_blocks(await self._open(source), await self._open(draft))
+                await self._fit(draft, size)
+            await self._unexpose(draft)
+            await self._rename(draft, fresh)
+
+    async def _fit(self, draft: Volume, size: int) -> None:
+        """Grow or shrink a draft and its file system to `size` bytes."""
+        await self._expose(draft)
+        if not await self.exceeds(draft, size):
+            await self.set_quota(draft, size)
+            return
+        async with self.mounted(draft) as path:
+            top = await trio.Path(path).stat()
+            has_lost_and_found = await trio.to_thread.run_sync(os.path.lexists, path / filesystems.LOST_AND_FOUND)
+        device = await self._open(draft)
+        await filesystems.shrink(device, size)
+        await self._resize(draft, size)
+        await filesystems.verify(device)
+        if not has_lost_and_found:
+            async with self.mounted(draft) as path:
+                await filesystems.remove_lost_and_found(path, top)
 
     async def grow_disk(self, volume: Volume) -> None:
         await self.set_quota(volume, max(_device_size(volume), await self._size(volume)))

@@ -16,7 +16,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.command import run
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.linux import mountinfo
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil, read_only_mount
@@ -77,6 +77,10 @@ class MountingDriver(Driver):
     @abstractmethod
     async def _clone(self, source: Volume, target: Volume) -> None:
         """Create `target` as a point-in-time clone of `source`."""
+
+    async def _make_replacement(self, source: Volume, fresh: Volume) -> None:
+        """Create the unmounted volume `fresh` for `_replacing`, with the files of `source`."""
+        await self._clone(source, fresh)
 
     async def _require_idle(self, volume: Volume) -> None:
         """Raise `DriverError` if a volume that is not mounted here is used by another mount namespace or host."""
@@ -230,14 +234,14 @@ class MountingDriver(Driver):
 
     @asynccontextmanager
     async def _replacing(self, volume: Volume, source: Volume) -> AsyncIterator[Volume]:
-        """Yield an unmounted clone of `source`, which replaces `volume` if the `async with` block succeeds.
+        """Yield an unmounted copy of `source`, which replaces `volume` if the `async with` block succeeds.
 
-        `source` may be `volume` itself, which is unmounted meanwhile. The clone gets the configuration of `volume`.
+        `source` may be `volume` itself, which is unmounted meanwhile. The copy gets the configuration of `volume`.
 
-        The swap is two renames: the volume is set aside, and the clone takes its name. Until the second rename, a
+        The swap is two renames: the volume is set aside, and the copy takes its name. Until the second rename, a
         failure leaves the old contents. So does a crash, because whichever host next activates a container or custom
         volume renames the old contents back. Rejected: deleting the volume first, which `rbd` does in several steps.
-        Rejected: going on with the clone after a crash, because the database still describes the old contents.
+        Rejected: going on with the copy after a crash, because the database still describes the old contents.
         """
         fresh, old = _swap_volumes(volume)
         async with self._unmounted(volume):
@@ -247,7 +251,7 @@ class MountingDriver(Driver):
                 await self._require_idle(volume)
             async with Rollback() as undo:
                 undo.add(f"remove the replacement of {volume}", self._settle_swap, volume)
-                await self._clone(source, fresh)
+                await self._make_replacement(source, fresh)
                 yield fresh
                 await self._unexpose(fresh)
                 if exists:
@@ -324,21 +328,27 @@ class MountingDriver(Driver):
                     await self._clone(source, target)
                 await self._expose(target)
             return self.path(target)
+        await self._copy_files(source, await self.sized_for_copy(target, source, origin), origin, freezer)
+        return self.path(target)
+
+    async def _copy_files(self, source: Volume, target: Volume, origin: Driver, freezer: Freezer | None) -> None:
+        """Create `target` with a new file system, and copy the files of `source` in the pool `origin` into it."""
         async with Rollback() as undo:
-            await self.create_volume(await self.sized_for_copy(target, source, origin))
+            await self.create_volume(target)
             undo.add(f"remove {target}", self.delete_volume, target)
             async with origin.mounted(source) as files, self.mounted(target) as path:
                 await fsutil.copy_into_empty(files, path, limit=origin.config.get("rsync.bwlimit", ""), freezer=freezer)
                 await fsutil.sync(path)
-        return self.path(target)
 
     async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
-        if not await self._can_clone(snapshot, volume):
-            async with self.mounted(snapshot) as files:
-                await fsutil.restore(files, self.path(volume), limit=self.config.get("rsync.bwlimit", ""))
-            return
-        async with self._replacing(volume, snapshot):
-            pass
+        may_have_swapped = False
+        try:
+            async with self._replacing(volume, snapshot):
+                may_have_swapped = True
+        except DriverError as error:
+            if may_have_swapped or isinstance(error, RestoreRefused):
+                raise
+            raise RestoreRefused(f"{error}. The {volume} is unchanged") from error
 
     async def delete_volume(self, volume: Volume) -> None:
         if volume.kind in _ALWAYS_MOUNTED:  # Otherwise its former contents could return under the same name.

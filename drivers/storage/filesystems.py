@@ -6,18 +6,22 @@ Their contents were written only through the kernel, so the file system tools ca
 
 import errno
 import os
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 import trio
 
-from lxdnode.drivers.command import run, run_uninterruptible
+from lxdnode.drivers.command import run
 from lxdnode.drivers.config import format_size
 from lxdnode.drivers.errors import DriverError, InvalidSetting
-from lxdnode.drivers.storage import backing_device
+from lxdnode.drivers.storage import backing_device, fsutil
 
+LOST_AND_FOUND = "lost+found"
 _SECTOR = 512
+_REPAIRED = 1
+"""The exit status of `e2fsck` after a successful repair."""
 
 
 @dataclass(frozen=True)
@@ -60,7 +64,32 @@ _KINDS = {
 
 async def make(device: Path, kind: str, *, is_zeroed: bool) -> None:
     """Create an empty file system. With `is_zeroed`, zeroing is skipped, since it would use space in a thin pool."""
-    await run(*(arg.format(zeroed=is_zeroed) for arg in _KINDS[kind].make), device)
+    async with _checking_writes(device):
+        await run(*(arg.format(zeroed=is_zeroed) for arg in _KINDS[kind].make), device)
+
+
+@asynccontextmanager
+async def _checking_writes(device: Path) -> AsyncIterator[None]:
+    """Raise `DriverError` if a write to a device during the `async with` block was lost, as in a full thin pool.
+
+    `resize2fs` ignores the error of its own fsync and exits with 0. After that, the kernel reports the error only to
+    the descriptors that were already open.
+    """
+    try:
+        descriptor = await trio.to_thread.run_sync(os.open, device, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            yield
+            await trio.to_thread.run_sync(_flush_and_forget, descriptor)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        raise DriverError(f"Failed to write to {device}: {error.strerror}") from None
+
+
+def _flush_and_forget(descriptor: int) -> None:
+    """Flush a device's cached writes, and drop its cache so that the next reads show what it really holds."""
+    os.fsync(descriptor)
+    os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def min_size(kind: str) -> int:
@@ -79,6 +108,8 @@ async def mount(device: Path, path: Path, options: str) -> None:
 
 async def grow(device: Path, path: Path) -> None:
     """Grow a mounted file system to fill its device."""
+    if not await trio.Path(path).is_mount():  # Without the journal, lost writes would corrupt ext4.
+        raise DriverError(f"Cannot grow {device}: it is not mounted. The daemon's log has the cause")
     kind = await kind_of(device)
     await run(*_KINDS[kind].grow(device, path))
 
@@ -110,31 +141,49 @@ def is_in_use(device: Path) -> bool:
     return False
 
 
+async def copy_blocks(source: Path, target: Path) -> None:
+    """Copy the used blocks of an unmounted ext4 file system to a device of the same size."""
+    async with _checking_writes(target):
+        await run("e2image", "-r", "-a", source, target)
+
+
 async def shrink(device: Path, size: int) -> None:
-    """Shrink an unmounted file system to `size` bytes.
+    """Shrink an unmounted ext4 file system to `size` bytes. A failure or a crash can destroy it, so pass only a copy.
+
+    The file system gets a `lost+found` directory if it has none.
 
     Raises:
-        DriverError: It is in use, for example by a running container, or cannot be shrunk.
+        InvalidSetting: The data does not fit.
     """
-    if is_in_use(device):
-        raise DriverError(f"{device} is in use. Stop whatever uses it before shrinking it")
-    if not can_shrink(await kind_of(device)):
-        raise DriverError(
-            f"Only volumes with {_SHRINKABLE} can be shrunk. Copy this volume's contents to a smaller volume instead"
-        )
-    check = ("e2fsck", "-f", "-p", device)
-    try:
-        await run_uninterruptible(*check)
-    except DriverError:  # e2fsck also exits non-zero after a successful repair, so check again.
-        await run_uninterruptible(*check)
-    try:
-        await run_uninterruptible("resize2fs", device, f"{size // _SECTOR}s")
-    except DriverError as error:
-        if "smaller than minimum" not in str(error):
-            raise
-        raise InvalidSetting(
-            f"The data on {device} does not fit into {format_size(size)}. Choose a larger size, or delete files"
-        ) from None
+    async with _checking_writes(device):
+        await run("e2fsck", "-f", "-p", device, allowed=(0, _REPAIRED))
+        try:
+            await run("resize2fs", device, f"{size // _SECTOR}s")
+        except DriverError as error:
+            if "smaller than minimum" not in str(error):
+                raise
+            raise InvalidSetting(
+                f"The data does not fit into {format_size(size)}. Choose a larger size, or delete files"
+            ) from None
+
+
+async def verify(device: Path) -> None:
+    """Raise `DriverError` unless an unmounted ext4 file system is consistent and fits its device. Writes nothing."""
+    await run("e2fsck", "-f", "-n", device)
+
+
+async def remove_lost_and_found(path: Path, before: os.stat_result) -> None:
+    """Remove the `lost+found` that `shrink` has added to a mounted file system, unless it has files.
+
+    Programs such as `initdb` refuse a volume that is not empty.
+
+    Args:
+        before: The former status of the top directory, whose times are restored.
+    """
+    with suppress(OSError):
+        await trio.Path(path, LOST_AND_FOUND).rmdir()
+        await trio.to_thread.run_sync(lambda: os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns)))
+    await fsutil.sync(path)
 
 
 async def needs_remount(path: Path) -> bool:

@@ -322,7 +322,10 @@ class Refreshes:
             if intent.image_keys is not None:
                 instance_db.record_rebuild(tx, id, intent.image_keys, intent.architecture)
 
-        await self._stage(instance, intent).commit()
+        files = _pending_volume(instance, intent.stage)
+        expanded = expand(self._node.store.view(), id)
+        volume = await self._instances.root_volumes.sized_for_restore(instance, expanded, files)
+        await stage_for(self._storage.driver(pool), volume, files).commit()
         await commit(record_files)
         await self._instances.root_volumes.apply_quota(expand(self._node.store.view(), id))
         for key in intent.lost:

@@ -270,6 +270,9 @@ class Snapshots:
         view = self._node.store.view()
         owner, snapshot = self._get_instance(instance), snapshot_db.get(view, instance, id)
         lost = self._snapshots_destroyed_by_restore(instance, owner, id)
+        files = Volume(Kind.SNAPSHOT, f"{owner.qualified_name}/{snapshot.name}")
+        restored = snapshot_db.as_instance(view, instance, snapshot)
+        volume = await self._instances.root_volumes.sized_for_restore(owner, restored, files)
 
         def write(tx: Tx) -> None:
             # That report describes the previous files and their ID map.
@@ -281,7 +284,7 @@ class Snapshots:
         async with Rollback() as undo:
             # On `dir` and btrfs, the restored files are a new volume that lacks the present quota.
             undo.add("apply the quota", self._instances.root_volumes.apply_quota, expand(view, instance))
-            await self._volumes.restore(owner.pool, owner.qualified_name, snapshot.name, owner.volume)
+            await self._volumes.restore(owner.pool, owner.qualified_name, snapshot.name, volume.config)
             await self._node.local_state.delete(SHIFTS, instance)
             if not stateful:
                 await self._instances.runner.checkpoint_store.delete(instance)

@@ -115,6 +115,7 @@ class Ceph(BlockDriver, RecoverableDriver):
                 if volume and (volume.kind.is_snapshot or volume.kind is Kind.IMAGE):
                     await self._unmount(volume)
             await self._images.delete_stale()
+            await super()._delete_stale()
             for volume in await self._list_volumes():  # After a reboot, no directory shows that they exist.
                 if volume.kind is Kind.IMAGE and volume.name.startswith(SCRATCH):
                     await self.delete_volume(volume)

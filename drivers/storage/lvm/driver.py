@@ -1,5 +1,6 @@
 """Storage pools on LVM, in a new volume group or in the free space of an existing one."""
 
+import re
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -21,6 +22,7 @@ from lxdnode.drivers.storage.lvm.volume_group import VolumeGroup, striping_optio
 from lxdnode.drivers.storage.usage import Gauge
 
 _STRIPE_KEYS = ("lvm.stripes", "lvm.stripes.size")
+_NO_EXTENTS = re.compile(r"has insufficient free space|Insufficient suitable allocatable extents")
 _IDLE_TIMEOUT = 5.0
 """Seconds to wait for the kernel to unmount a stopped container's file systems, or for udev to probe a device."""
 
@@ -118,10 +120,15 @@ class Lvm(BlockDriver, RecoverableDriver):
 
     @asynccontextmanager
     async def _explain_full_pool(self) -> AsyncIterator[None]:
-        """Add an explanation to a `DriverError` if the thin pool is full. File systems report only an I/O error."""
+        """Add an explanation to a `DriverError` if the pool is full. File systems report only an I/O error."""
         try:
             yield
         except DriverError as error:
+            if _NO_EXTENTS.search(str(error)):
+                raise DriverError(
+                    f'Storage pool "{self.pool}" has no room for another logical volume, which a restore or a shrink '
+                    'needs too: delete volumes or snapshots, or extend its volume group ("vgextend")'
+                ) from error
             for gauge in await self.gauges() if self._thin_pool else ():
                 if gauge.fraction >= 1 and (warning := gauge.warning(self.pool)) not in str(error):
                     raise DriverError(f"{warning} ({error})") from None
@@ -147,6 +154,10 @@ class Lvm(BlockDriver, RecoverableDriver):
         async with self._explain_full_pool():
             await super()._make(volume)
 
+    async def _fit(self, draft: Volume, size: int) -> None:
+        async with self._explain_full_pool():  # Before the draft is deleted, which frees space.
+            await super()._fit(draft, size)
+
     @property
     def _is_zeroed(self) -> bool:
         return bool(self._thin_pool)
@@ -168,7 +179,8 @@ class Lvm(BlockDriver, RecoverableDriver):
     async def _create_device(self, volume: Volume, size: int, kind: str) -> None:
         if self._thin_pool and any(key.startswith("lvm.stripes") for key in volume.config):
             raise DriverError("A thin volume has no stripes of its own: set volume.lvm.stripes when creating the pool")
-        await self._group.create_volume(name_of(volume), size, self._thin_pool, self._striping(volume.config))
+        async with self._explain_full_pool():
+            await self._group.create_volume(name_of(volume), size, self._thin_pool, self._striping(volume.config))
 
     def _striping(self, config: Mapping[str, str]) -> list[str]:
         """Return the striping options for a volume configuration, with the pool's defaults."""

@@ -18,6 +18,7 @@ from lxdnode.drivers.images import disks
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Kind, Volume
+from lxdnode.drivers.storage.keys import QUOTA_DRIVERS
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import db, intents, name_reservations, snapshot_db
 from lxdnode.node.instances.intents import VOLUMES, VolumeIntent
@@ -188,6 +189,20 @@ class RootVolumes:
             files: The volume or snapshot that is to become the instance's volume, if not its current one.
         """
         await layout_of(instance.type).check_fits(self._storage, instance, files or root_volume(instance.record))
+
+    async def sized_for_restore(self, instance: Instance, restored: Expanded, files: Volume) -> Volume:
+        """Return an instance's volume, with the size that its block device must have after a restore from `files`.
+
+        The driver can then refuse files that do not fit before it replaces the present ones.
+
+        Args:
+            restored: The instance with the configuration that it has after the restore.
+        """
+        volume = root_volume(instance)
+        if self._storage.driver(instance.pool).name in QUOTA_DRIVERS:
+            return volume
+        size = await layout_of(instance.type).device_size(self._storage, restored, files)
+        return Volume(volume.kind, volume.name, {**volume.config, "size": str(size)})
 
     async def resize(self, id: str) -> None:
         """Apply the current size of an instance's root disk, unless `check_fits` refuses it."""

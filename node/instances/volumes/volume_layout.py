@@ -63,6 +63,10 @@ class RootfsLayout:
         limit = storage.disk_limit(instance.record.pool, instance.project)
         await limit.check_fits(files, root_quota(instance), instance.name)
 
+    async def device_size(self, storage: Storage, instance: Expanded, files: Volume) -> int:
+        """Return the bytes that `set_quota` gives a block device with the contents of `files`, or 0 for any size."""
+        return parse_size(self.volume_size(instance))
+
     async def set_quota(self, storage: Storage, instance: Instance, size: str, project: str) -> None:
         """Set the quota in a pool that has quotas. Without a size, use the one from the pool's `volume.size`."""
         driver = storage.driver(instance.pool)
@@ -129,6 +133,10 @@ class DiskLayout:
             vm_disks.check_source_fits(instance, await _disk_size(storage, instance.record, files))
             quota = _vm_quota(storage, instance.record.pool, instance.project, root_quota(instance))
             await limit.check_fits(files, quota, instance.name)
+
+    async def device_size(self, storage: Storage, instance: Expanded, files: Volume) -> int:
+        disk = await _disk_size(storage, instance.record, files)
+        return max(vm_disks.volume_size(instance), block_volume_files.capacity_for(disk))
 
     async def set_quota(self, storage: Storage, instance: Instance, size: str, project: str) -> None:
         needed = max(parse_size(size), block_volume_files.capacity_for(await _disk_size(storage, instance)))
