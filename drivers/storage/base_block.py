@@ -56,8 +56,8 @@ class BlockDriver(MountingDriver):
         """Return the size of a volume's block device in bytes."""
 
     @abstractmethod
-    async def _rounded(self, size: int) -> int:
-        """Round a requested size up to the size that the block device would get."""
+    async def _rounded(self, volume: Volume, size: int) -> int:
+        """Round a requested size up to the size that a volume's block device would get."""
 
     @abstractmethod
     async def _resize(self, volume: Volume, size: int) -> None:
@@ -121,7 +121,8 @@ class BlockDriver(MountingDriver):
         """Resize a volume and its file system. A block device always has a size, so 0 changes nothing, as in LXD."""
         if not size:
             return
-        old, size = await self._size(volume), await self._rounded(size)
+        old = await self._size(volume)
+        size = await self._rounded(volume, size)
         if size >= old:
             if size > old:
                 await self._check_size(volume, size)
@@ -157,7 +158,7 @@ class BlockDriver(MountingDriver):
         """Create `fresh` with the files of `source`, and with its configured `size` and `block.filesystem`."""
         kind = fresh.config["block.filesystem"]
         old = await self._size(source)
-        size = await self._rounded(_device_size(fresh))
+        size = await self._rounded(source, _device_size(fresh))
         can_clone = kind == await self._filesystem_type(source) and await self._can_clone(source, fresh)
         if can_clone and size == old:
             await self._clone(source, fresh)
@@ -204,7 +205,7 @@ class BlockDriver(MountingDriver):
         return await filesystems.usage(path) if path.is_mount() else None
 
     async def exceeds(self, volume: Volume, size: int) -> bool:
-        return await self._size(volume) > await self._rounded(size)
+        return await self._size(volume) > await self._rounded(volume, size)
 
 
 def _device_size(volume: Volume) -> int:

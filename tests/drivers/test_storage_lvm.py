@@ -5,18 +5,24 @@ LVM's tools can edit a group's metadata without device mapper. The conformance s
 
 import subprocess
 from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Kind, Volume
+from lxdnode.drivers.storage.dir.driver import Dir
 from lxdnode.drivers.storage.lvm.backing import LvmBacking
 from lxdnode.drivers.storage.lvm.driver import Lvm
+from lxdnode.node.storage import transfer
 from tests.harness.block import loop_device
+from tests.harness.lvm import lvm_pool
 from tests.harness.namespaces import run
+from tests.harness.pool_pairs import assert_same_files, create_history
 from tests.harness.requirements import require_thin_pools
-from tests.harness.sample_volumes import C1, C2
+from tests.harness.sample_volumes import C1, C2, SNAPSHOT
 
 GROUP = "lxdn-shared"
 
@@ -103,3 +109,37 @@ async def test_volume_far_larger_than_pool_is_rejected(tmp_path: Path) -> None:
             await pool.set_quota(C1, 2 * 2**40)
     finally:
         await pool.delete()
+
+
+@pytest.mark.lab
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"lvm.use_thinpool": "false", "volume.block.filesystem": "xfs"},
+        {"lvm.thinpool_metadata_size": "8MiB", "volume.block.filesystem": "btrfs"},
+    ],
+    ids=["plain", "thin"],
+)
+async def test_options_apply_to_copies_from_other_drivers(options: dict[str, str], tmp_path: Path) -> None:
+    """The size is an odd number of extents, which LVM rounds up for two stripes."""
+    require_thin_pools()
+    config = {"source": GROUP, "volume.block.mount_options": "noatime", "volume.lvm.stripes.size": "128KiB", **options}
+    sources = [SNAPSHOT, C1]
+    copies = [replace(volume, config={"size": "308MiB"}) for volume in sources]
+    origin = Dir(tmp_path, "origin", {})
+    await origin.create()
+    await create_history(origin, sources, 1 << 20)
+    (tmp_path / "other").mkdir()
+    with loop_device(tmp_path) as first, loop_device(tmp_path / "other") as second, ExitStack() as cleanup:
+        run("vgcreate", GROUP, first, second)
+        cleanup.callback(run, "vgremove", "--force", "--yes", GROUP)
+        with pytest.raises(DriverError, match="stripes"):
+            await Lvm(tmp_path, "wide", config | {"volume.lvm.stripes": "3"}).create()
+        async with lvm_pool(tmp_path, config | {"volume.lvm.stripes": "2"}) as pool:
+            await transfer.copy(pool, origin, sources, copies)
+            await pool.set_quota(C1, 308 << 20)
+            assert not await pool.exceeds(C1, 308 << 20)
+            await assert_same_files(origin, sources, pool, copies)
+            kind, mount_options = run("findmnt", "-n", "-o", "FSTYPE,OPTIONS", str(pool.path(C1))).split()
+            assert kind == options["volume.block.filesystem"] and "noatime" in mount_options
+            assert "2" in run("lvs", "--all", "--noheadings", "--options", "stripes", GROUP).split()

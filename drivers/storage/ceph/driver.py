@@ -156,7 +156,7 @@ class Ceph(BlockDriver, RecoverableDriver):
         return sha256(f"{socket.gethostname()}:{self._state}".encode()).hexdigest()[:8]
 
     async def _create_device(self, volume: Volume, size: int, kind: str) -> None:
-        await self._images.create(self._name(volume), await self._rounded(size))
+        await self._images.create(self._name(volume), await self._rounded(volume, size))
         await self._images.set_metadata(self._name(volume), FILESYSTEM, kind)
 
     async def _open(self, volume: Volume) -> Path:
@@ -215,7 +215,7 @@ class Ceph(BlockDriver, RecoverableDriver):
     async def _size(self, volume: Volume) -> int:
         return await self._images.size(self._name(volume))
 
-    async def _rounded(self, size: int) -> int:
+    async def _rounded(self, volume: Volume, size: int) -> int:
         return -(-size // _SIZE_GRANULARITY) * _SIZE_GRANULARITY
 
     async def _resize(self, volume: Volume, size: int) -> None:

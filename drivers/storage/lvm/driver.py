@@ -63,6 +63,7 @@ class Lvm(BlockDriver, RecoverableDriver):
         own = Lvm(self._state, self.pool, without_empty({**self.config, **await self._backing.claim(self._thin_pool)}))
         async with Rollback() as undo:
             undo.add(f"remove the storage pool {self.pool}", own.delete if is_new else own.unmount)
+            await own._group.check_stripes(int(self.config.get("volume.lvm.stripes") or 1))
             if self._thin_pool:
                 await own._backing.claim_thin_pool(self._thin_pool, self._striping({}))
             await own.mount()
@@ -199,8 +200,8 @@ class Lvm(BlockDriver, RecoverableDriver):
     async def _size(self, volume: Volume) -> int:
         return await self._group.size(name_of(volume))
 
-    async def _rounded(self, size: int) -> int:
-        return await self._group.rounded(size)
+    async def _rounded(self, volume: Volume, size: int) -> int:
+        return await self._group.rounded(size, 1 if self._thin_pool else await self._group.stripes(name_of(volume)))
 
     async def _resize(self, volume: Volume, size: int) -> None:
         await self._group.resize(name_of(volume), size)

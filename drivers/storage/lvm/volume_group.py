@@ -302,11 +302,23 @@ class VolumeGroup:
         """Return the size of a logical volume in bytes."""
         return int((await self._attributes(volume, "lv_size"))["lv_size"])
 
-    async def rounded(self, size: int) -> int:
-        """Round a size up to a multiple of the volume group's extent size."""
+    async def stripes(self, volume: str) -> int:
+        """Return the number of stripes of a logical volume that is not thin."""
+        return int((await self._attributes(volume, "stripes"))["stripes"])
+
+    async def check_stripes(self, stripes: int) -> None:
+        """Raise `DriverError` if the volume group has too few physical volumes for a number of stripes."""
+        if stripes > 1 and stripes > (count := len(await self._devices())):
+            raise DriverError(
+                f'Cannot use {stripes} stripes: each needs its own physical volume, and volume group "{self.name}" has '
+                f"{count}. Lower volume.lvm.stripes, or add devices with vgextend"
+            )
+
+    async def rounded(self, size: int, stripes: int = 1) -> int:
+        """Round a size up as LVM does, to the same number of whole extents in each stripe."""
         [group] = await _report("vgs", "vg", "vg_extent_size", self.name)
-        extent = int(group["vg_extent_size"])
-        return -(-size // extent) * extent
+        unit = int(group["vg_extent_size"]) * stripes
+        return -(-size // unit) * unit
 
     async def usage(self, thin_pool: str = "") -> Usage:
         """Return the usage of the volume group, or of `thin_pool` if given."""
