@@ -104,11 +104,17 @@ class BlockDriver(MountingDriver):
             )
 
     async def _mount(self, volume: Volume, path: Path, options: str) -> None:
-        own = await self._options(volume) or self._setting("volume.block.mount_options")
+        own = await self._effective_options(volume)
         await filesystems.mount(await self._open(volume), path, f"{own},{options}")
 
+    async def _effective_options(self, volume: Volume) -> str:
+        """Return a volume's mount options, or the pool's if it has none."""
+        return await self._options(volume) or self._setting("volume.block.mount_options")
+
     async def _is_usable(self, volume: Volume) -> bool:
-        return not await filesystems.needs_remount(self.path(volume))
+        if not await filesystems.needs_remount(self.path(volume)):
+            return True
+        return "ro" in (await self._effective_options(volume)).split(",")
 
     async def sized_for_copy(self, target: Volume, source: Volume, origin: Driver) -> Volume:
         if not isinstance(origin, BlockDriver) or target.config.get("size") or target.is_block:
@@ -202,7 +208,7 @@ class BlockDriver(MountingDriver):
 
     async def usage(self, volume: Volume) -> int | None:
         path = self.path(volume)
-        return await filesystems.usage(path) if path.is_mount() else None
+        return await filesystems.usage(path) if await trio.to_thread.run_sync(os.path.ismount, path) else None
 
     async def exceeds(self, volume: Volume, size: int) -> bool:
         return await self._size(volume) > await self._rounded(volume, size)

@@ -67,7 +67,7 @@ class MountingDriver(Driver):
     async def _unmount(self, volume: Volume) -> None:
         """Unmount a volume if it is mounted, or raise `DriverError` if it is busy."""
         path = self.path(volume)
-        while await trio.Path(path).is_mount():
+        while await trio.to_thread.run_sync(fsutil.is_mount, path):
             await run("umount", path)
 
     async def _can_clone(self, source: Volume, target: Volume) -> bool:
@@ -126,7 +126,8 @@ class MountingDriver(Driver):
         return self.mount_point.is_mount()
 
     async def is_readable(self, volume: Volume) -> bool:
-        return await super().is_readable(volume) and await trio.Path(self.path(volume)).is_mount()
+        is_listed = await super().is_readable(volume)
+        return is_listed and await trio.to_thread.run_sync(os.path.ismount, self.path(volume))
 
     def _has_become_read_only(self) -> bool:
         """Return whether the volumes of all containers are read-only. A fault of only some is not the pool's."""
@@ -153,11 +154,13 @@ class MountingDriver(Driver):
         If mounting fails, the directory is removed so that nothing is written to it.
         """
         path = self.path(volume)
+        if fsutil.is_mount(path):
+            return
         directory, mode = DIRECTORIES[volume.kind]
         for above in reversed(path.relative_to(self.mount_point / directory).parents):
             (self.mount_point / directory / above).mkdir(mode=mode, exist_ok=True)
         path.mkdir(mode=0o700, exist_ok=True)
-        if volume.kind in _ALWAYS_MOUNTED and not path.is_mount():
+        if volume.kind in _ALWAYS_MOUNTED:
             async with Rollback() as undo:
                 undo.add(f"remove {path}", self._unexpose, volume)
                 await self._mount(volume, path, "")
@@ -175,10 +178,14 @@ class MountingDriver(Driver):
             await self._expose(volume)
             return
         async with _activation_locks[self.path(volume)]:
-            if self.path(volume).is_mount() and not await self._is_usable(volume):
-                await self._unexpose(volume)
-            if not self.path(volume).is_mount():
+            if fsutil.is_mount(self.path(volume)) and not await self._is_usable(volume):
+                await self._unmount_failed(volume)
+            if not fsutil.is_mount(self.path(volume)):
                 await self._recover_and_expose(volume, await self._list_volumes())
+
+    async def _unmount_failed(self, volume: Volume) -> None:
+        """Unmount a volume that is not usable, so that it can be mounted anew."""
+        await self._unexpose(volume)
 
     async def _is_usable(self, volume: Volume) -> bool:
         """Return whether a mounted volume is writable."""

@@ -448,6 +448,15 @@ def _empty(name: str | Path, parent: int | None, deadline: float, levels: int) -
         os.close(directory)
 
 
+def is_mount(path: Path) -> bool:
+    """Return whether a path is a mount point. `Path.is_mount` does not recognize an XFS that has shut down."""
+    try:
+        path.lstat()
+    except OSError as error:
+        return error.errno == errno.EIO
+    return path.is_mount()
+
+
 def require_no_mounts(path: Path) -> None:
     """Raise `DriverError` if anything is mounted inside a tree. Blocks.
 

@@ -6,6 +6,7 @@ import os
 import struct
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -14,10 +15,13 @@ import trio
 from structlog.testing import capture_logs
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage import base_mounted
 from lxdnode.drivers.storage.base import Driver, Kind, Volume
+from lxdnode.drivers.storage.lvm.driver import Lvm
 from lxdnode.drivers.storage.registry import find
 from lxdnode.node.storage.usage_monitor import UsageMonitor
 from tests.harness.block import loop_device
+from tests.harness.lvm import lvm_pool
 from tests.harness.namespaces import run
 from tests.harness.requirements import require_thin_pools
 from tests.harness.sample_volumes import C1, C2, CUSTOM, SNAPSHOT
@@ -168,6 +172,46 @@ async def test_thin_pool_with_full_metadata_recovers_as_advised(tmp_path: Path) 
             await trio.run_process(["vgextend", "small", device])
             await trio.run_process(["lvextend", "--poolmetadatasize", "+8M", "small/LXDThinPool"])
             await assert_recovers(pool)
+
+
+@pytest.mark.lab
+@pytest.mark.parametrize("filesystem", ["ext4", "xfs", "btrfs"])
+async def test_activation_revives_a_volume_after_its_thin_pool_has_grown(filesystem: str, tmp_path: Path) -> None:
+    async with lvm_pool(tmp_path, {"size": "128MiB", "volume.block.filesystem": filesystem}) as pool:
+        path = await pool.create_volume(replace(CUSTOM, config={"size": "1GiB"}))
+        write(path / "note", b"kept")
+        with (path / "note").open():  # An unmount would fail.
+            await pool.activate(CUSTOM)
+        (instance := tmp_path / "instance").mkdir()
+        run("mount", "--bind", str(path), str(instance))
+        try:
+            with pytest.raises(OSError):
+                write(path / "filler", bytes(130 * MIB))
+            fail_file_system(path, filesystem)
+            await Lvm(tmp_path, pool.pool, pool.config | {"size": "512MiB"}).grow()
+            base_mounted._initialized_pools.clear()
+            await pool.mount()  # The daemon restarts.
+            with pytest.raises(DriverError, match="Stop all instances that use"):
+                await pool.activate(CUSTOM)
+        finally:
+            run("umount", str(instance))
+        await pool.activate(CUSTOM)
+        write(path / "more", bytes(MIB))
+        assert (path / "note").read_text() == "kept"
+
+
+def fail_file_system(path: Path, filesystem: str) -> None:
+    """Write metadata in a full thin pool until the file system gives up."""
+    if filesystem == "xfs":  # Its log is allocated, so it would retry for a long time.
+        run("xfs_io", "-x", "-c", "shutdown", str(path))
+    for number in range(2000):
+        try:
+            (path / str(number)).mkdir()
+        except OSError:
+            return
+        if number % 50 == 0:
+            run("sync", "--file-system", str(path), check=False)
+    pytest.fail("the file system still works")
 
 
 def use_up_metadata(name: bytes) -> None:

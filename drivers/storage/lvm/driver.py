@@ -151,6 +151,18 @@ class Lvm(BlockDriver, RecoverableDriver):
         async with self._explain_full_pool():
             await super().activate(volume)
 
+    async def _unmount_failed(self, volume: Volume) -> None:
+        async with Rollback() as undo:
+            undo.add(f"mount {volume} again", self._expose, volume)
+            await self._unexpose(volume)
+            try:
+                await self._require_idle(volume)  # Otherwise a new mount would share the failed file system.
+            except DriverError:
+                raise DriverError(
+                    f'The {volume} has become read-only, probably because storage pool "{self.pool}" was full. '
+                    "Stop all instances that use the volume, and then start them again"
+                ) from None
+
     async def _make(self, volume: Volume) -> None:
         async with self._explain_full_pool():
             await super()._make(volume)
