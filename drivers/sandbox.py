@@ -61,6 +61,7 @@ _BWRAP = (
     *(arg for right in _CAPABILITIES for arg in ("--cap-add", f"CAP_{right}")),
     *(arg for directory in ("/usr/bin", "/usr/lib", "/usr/lib64") for arg in ("--ro-bind-try", directory, directory)),
     *(arg for link in ("bin", "lib", "lib64") for arg in ("--symlink", f"usr/{link}", f"/{link}")),
+    *("--ro-bind-try", "/etc/xattr.conf", "/etc/xattr.conf"),  # Tells cp which attributes belong to the file system.
 )
 _DENIED = """
     mount umount2 pivot_root chroot open_tree move_mount mount_setattr fsopen fsconfig fsmount fspick setns unshare

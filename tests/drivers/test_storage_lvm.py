@@ -3,6 +3,7 @@
 LVM's tools can edit a group's metadata without device mapper. The conformance suite covers volumes.
 """
 
+import os
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -12,15 +13,18 @@ from pathlib import Path
 import pytest
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.dir.driver import Dir
 from lxdnode.drivers.storage.lvm.backing import LvmBacking
 from lxdnode.drivers.storage.lvm.driver import Lvm
 from lxdnode.node.storage import transfer
 from tests.harness.block import loop_device
+from tests.harness.fs_compare import sample_acl
 from tests.harness.lvm import lvm_pool
 from tests.harness.namespaces import run
 from tests.harness.pool_pairs import assert_same_files, create_history
+from tests.harness.random_files import contents
 from tests.harness.requirements import require_thin_pools
 from tests.harness.sample_volumes import C1, C2, SNAPSHOT
 
@@ -95,6 +99,20 @@ async def test_thin_pool_is_usable_after_power_loss_during_clone(message: int, t
         assert (await pool.copy_volume(C1, C2) / "note").read_text() == "kept"
     finally:
         await pool.delete()
+
+
+@pytest.mark.lab
+@pytest.mark.parametrize("limit", ["0", "1GiB"], ids=["cp", "rsync"])
+async def test_copy_from_xfs_has_acls_but_not_their_aliases(limit: str, tmp_path: Path) -> None:
+    async with lvm_pool(tmp_path, {"size": "1GiB", "volume.size": "320MiB"}) as pool:
+        source = await pool.create_volume(replace(C1, config={"block.filesystem": "xfs"}))
+        (source / "directory").mkdir()
+        for name in ("system.posix_acl_access", "system.posix_acl_default"):
+            os.setxattr(source / "directory", name, sample_acl())
+        os.utime(source / "directory", (1, 1))
+        target = await pool.create_volume(C2)
+        await fsutil.copy_into_empty(source, target, limit=limit)
+        assert contents(target) == contents(source)
 
 
 @pytest.mark.lab

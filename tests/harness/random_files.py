@@ -23,6 +23,9 @@ def contents(root: Path) -> Contents:
     for path in paths:
         names_by_inode[path.lstat().st_ino].append(str(path.relative_to(root)))
     result: Contents = {}
+    # XFS shows each ACL a second time under another name.
+    is_xfs = subprocess.check_output(["stat", "--file-system", "--format=%T", root]).strip() == b"xfs"
+    aliases = {"trusted.SGI_ACL_FILE", "trusted.SGI_ACL_DEFAULT"} if is_xfs else set()
     for path in paths:
         status = path.lstat()
         facts: dict[str, object] = {"mode": status.st_mode, "owner": (status.st_uid, status.st_gid)}
@@ -30,7 +33,7 @@ def contents(root: Path) -> Contents:
         if stat.S_ISLNK(status.st_mode):
             facts["target"] = path.readlink()
         else:
-            facts |= {name: os.getxattr(path, name) for name in os.listxattr(path)}
+            facts |= {name: os.getxattr(path, name) for name in os.listxattr(path) if name not in aliases}
         if stat.S_ISREG(status.st_mode):
             facts["checksum"] = hashlib.sha256(path.read_bytes()).hexdigest()
             facts["links"] = names_by_inode[status.st_ino]
