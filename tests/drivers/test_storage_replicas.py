@@ -2,8 +2,8 @@
 
 import mmap
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
-from contextlib import aclosing, contextmanager
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -17,7 +17,7 @@ from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.storage.replicas import Captured
 from lxdnode.node.storage.transfer import copy as copy_between_pools
 from tests.harness.fs_compare import sample_acl
-from tests.harness.pool_pairs import replicas, replicating_pools
+from tests.harness.pool_pairs import replicas, replicate, replicating_pools
 from tests.harness.sample_volumes import C1, C2, SNAPSHOT
 from tests.harness.vm_disks import write_at
 
@@ -30,24 +30,6 @@ async def pools(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
         yield created
 
 
-async def transfer(pools: list[Driver], volume: Volume, name: str, parent: str, limit: float = float("inf")) -> int:
-    """Replicate a volume, cutting the stream off after `limit` bytes, and return the stream's size."""
-    sender, receiver = map(replicas, pools)
-    sizes = list[int]()
-
-    async def counted(blocks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
-        async for block in blocks:
-            if sum(sizes) > limit:
-                raise DriverError("the connection broke")
-            sizes.append(len(block))
-            yield block
-
-    await sender.capture("out", name, volume)
-    async with aclosing(sender.send("out", name, parent)) as blocks, aclosing(counted(blocks)) as stream:
-        await receiver.receive("in", name, parent, stream)
-    return sum(sizes)
-
-
 async def test_replica_is_updated_incrementally_and_survives_a_broken_transfer(pools: list[Driver]) -> None:
     here, there = pools
     path, large = await here.create_volume(C1), os.urandom(LARGE)
@@ -55,23 +37,23 @@ async def test_replica_is_updated_incrementally_and_survives_a_broken_transfer(p
         subvolumes.create(path / "nested")
     (path / "nested").mkdir(exist_ok=True)
     (path / "nested/large").write_bytes(large)
-    assert await transfer(pools, C1, "a", "") > LARGE
+    assert await replicate(pools, C1, "a", "") > LARGE
     (path / "note").write_text("snapshot")
     await here.copy_volume(C1, SNAPSHOT)
     (path / "note").write_text("b")
-    assert await transfer(pools, SNAPSHOT, "s", "a") < LARGE / 8
-    assert await transfer(pools, C1, "b", "a") < LARGE / 8
+    assert await replicate(pools, SNAPSHOT, "s", "a") < LARGE / 8
+    assert await replicate(pools, C1, "b", "a") < LARGE / 8
     await replicas(here).prune("out", {"b"})
     await replicas(there).prune("in", {"s", "b"})
 
     (path / "more").write_bytes(os.urandom(LARGE))
     with pytest.raises(DriverError):
-        await transfer(pools, C1, "c", "b", LARGE / 2)
+        await replicate(pools, C1, "c", "b", LARGE / 2)
     assert await replicas(there).names("in") == {"s", "b"}
     await replicas(there).prune("in", {"s", "b"})
     (path / "more").unlink()
     (path / "note").write_text("d")
-    assert await transfer(pools, C1, "d", "b") < LARGE / 8
+    assert await replicate(pools, C1, "d", "b") < LARGE / 8
     await replicas(there).prune("in", {"s", "d"})
 
     await replicas(there).promote("in", "d", C1)
@@ -94,14 +76,14 @@ async def test_disk_keeps_its_attributes_and_each_small_write_is_replicated(pool
         await block_volume_files.grow(path, LARGE)
         write_at(path / "root.img", 0, os.urandom(LARGE))
     disk = await here.copy_volume(image, C1) / "root.img"
-    await transfer(pools, C1, "a", "")
+    await replicate(pools, C1, "a", "")
     for parent, name in ("ab", "bc"):  # On btrfs, only the first write after a snapshot is copied.
         assert await replicas(here).unchanged([Captured("out", parent, C1)])
         for offset in [*range(0, LARGE, LARGE // 8)] * 2:
             write_at(disk, offset, os.urandom(4096))
             await replicas(here).flush()
         assert not await replicas(here).unchanged([Captured("out", parent, C1)])
-        assert await transfer(pools, C1, name, parent) < 8 * (32 << 10)
+        assert await replicate(pools, C1, name, parent) < 8 * (32 << 10)
         await replicas(here).prune("out", {name})
     await replicas(there).promote("in", "c", C1)
     await copy_between_pools(there, here, [C1], [C2])
@@ -133,7 +115,7 @@ async def test_data_that_a_copy_shares_with_its_snapshots_is_sent_once(pools: li
     sent = 0
     parent = ""
     for name, volume in zip("abc", second_copy, strict=True):
-        sent += await transfer(pools, volume, name, parent)
+        sent += await replicate(pools, volume, name, parent)
         if volume.kind.is_snapshot and await replicas(here).can_be_parent(volume, second_copy[-1]):
             parent = name
     assert LARGE < sent < 1.5 * LARGE
@@ -155,7 +137,7 @@ async def test_files_do_not_inherit_the_default_acl_of_the_top_directory(pools: 
         elif name == "removed":
             os.removexattr(path, attribute)
         (path / "plain" / name).touch()
-        await transfer(pools, C1, name, parent)
+        await replicate(pools, C1, name, parent)
         await replicas(there).promote("in", name, C2)
         assert os.listxattr(there.path(C2)) == os.listxattr(path)
         assert os.listxattr(there.path(C2) / "plain" / name) == []
@@ -166,7 +148,7 @@ async def test_unrelated_parent_leads_to_a_complete_stream(pools: list[Driver]) 
     here, there = pools
     for volume, name, parent in ((C1, "a", ""), (C2, "b", "a")):
         (await here.create_volume(volume) / name).write_text(name)
-        await transfer(pools, volume, name, parent)
+        await replicate(pools, volume, name, parent)
     await replicas(there).promote("in", "b", C2)
     assert [file.name for file in there.path(C2).iterdir()] == ["b"]
     await replicas(here).prune("out")
@@ -182,7 +164,7 @@ async def test_sent_copy_shows_whether_its_volume_has_diverged(pools: list[Drive
     note.parent.mkdir(exist_ok=True)
     note.write_text("one")
     times = note.stat()
-    await transfer(pools, C1, "a", "")
+    await replicate(pools, C1, "a", "")
     (path / "ignored").touch()
     async with replicas(here).opened("out", "a") as copy:
         assert await rsync.is_identical(path, copy, ["ignored"])
@@ -207,7 +189,9 @@ async def test_first_replication_sends_the_data_of_snapshots_once(pools: list[Dr
         if volume.kind.is_snapshot:
             await here.copy_volume(C1, volume)
             assert await replicas(here).can_be_parent(volume, C1)
-    sizes = [await transfer(pools, volumes[name], name, parent) for name, parent in (("s", ""), ("t", "s"), ("a", "t"))]
+    sizes = [
+        await replicate(pools, volumes[name], name, parent) for name, parent in (("s", ""), ("t", "s"), ("a", "t"))
+    ]
     assert sum(sizes) < 1.2 * LARGE
     for name, volume in volumes.items():
         await replicas(there).promote("in", name, volume)
@@ -227,12 +211,12 @@ async def test_set_id_bits_survive_a_change_of_the_owner(pools: list[Driver]) ->
     for name, mode in modes.items():
         (path / "old" / name).touch()
         (path / "old" / name).chmod(mode)
-    await transfer(pools, C1, "a", "")
+    await replicate(pools, C1, "a", "")
     for name, mode in modes.items():
         os.chown(path / "old" / name, 1000000, 1000000)
         (path / "old" / name).chmod(mode)
     (path / "old").rename(path / "bin")
-    await transfer(pools, C1, "b", "a")
+    await replicate(pools, C1, "b", "a")
     await replicas(there).promote("in", "b", C1)
     assert {file.name: file.stat().st_mode & 0o7777 for file in (there.path(C1) / "bin").iterdir()} == modes
 
@@ -240,7 +224,7 @@ async def test_set_id_bits_survive_a_change_of_the_owner(pools: list[Driver]) ->
 async def test_replication_reverses_without_a_full_copy(pools: list[Driver]) -> None:
     data = os.urandom(LARGE)
     (await pools[0].create_volume(C1) / "large").write_bytes(data)
-    await transfer(pools, C1, "copy0", "")
+    await replicate(pools, C1, "copy0", "")
     for number in range(3):
         old, new = map(replicas, pools)
         name = f"copy{number}"
@@ -256,7 +240,7 @@ async def test_replication_reverses_without_a_full_copy(pools: list[Driver]) -> 
         pools = pools[::-1]
         assert (pools[0].path(C1) / "large").read_bytes() == data
         (pools[0].path(C1) / name).touch()
-        assert await transfer(pools, C1, f"copy{number + 1}", name) < LARGE / 4
+        assert await replicate(pools, C1, f"copy{number + 1}", name) < LARGE / 4
     assert len(list(pools[0].path(C1).glob("copy*"))) == 3
 
 
@@ -329,12 +313,12 @@ async def test_every_write_is_a_change(pools: list[Driver]) -> None:
                 "nested-flag": protect,
             }
         parent = "first"
-        await transfer(pools, C1, parent, "")
+        await replicate(pools, C1, parent, "")
         for name, change in changes.items():
             assert await is_unchanged(here, parent), name
             change()
             assert not await is_unchanged(here, parent), name
-            await transfer(pools, C1, name, parent)
+            await replicate(pools, C1, name, parent)
             async with replicas(pools[1]).opened("in", name) as files:
                 assert (files / "in-place").read_bytes() == mapping[:], name
             parent = name
@@ -346,7 +330,7 @@ async def test_only_changes_of_the_volume_itself_count(pools: list[Driver]) -> N
     (path / "note").write_text("old")
     await here.copy_volume(C1, SNAPSHOT)
     (path / "note").write_text("new")
-    await transfer(pools, C1, "a", "")
+    await replicate(pools, C1, "a", "")
     await here.copy_volume(C1, C2)
     (here.path(C2) / "note").write_text("other")
     assert await is_unchanged(here, "a")
@@ -361,7 +345,7 @@ async def test_diverged_volume_leaves_a_common_parent(pools: list[Driver], is_st
     old, new = pools
     diverged = Volume(C1.kind, "c1-diverged")
     (await old.create_volume(C1) / "large").write_bytes(data := os.urandom(LARGE))
-    await transfer(pools, C1, "common", "")
+    await replicate(pools, C1, "common", "")
     (old.path(C1) / "old").touch()
     await replicas(new).promote("in", "common", C1)
     await replicas(new).rename("in", "out")
@@ -377,7 +361,7 @@ async def test_diverged_volume_leaves_a_common_parent(pools: list[Driver], is_st
         await replicas(new).mark_received("in", "common")
         await new.rename_volume(C1, diverged.name)
     sender, receiver = (old, new) if is_started else (new, old)
-    assert await transfer([sender, receiver], C1, "next", "common") < LARGE / 8
+    assert await replicate([sender, receiver], C1, "next", "common") < LARGE / 8
     await replicas(receiver).prune("in", ["next"])
     assert {file.name for file in receiver.path(diverged).iterdir()} == {"large", "new" if is_started else "old"}
     await receiver.delete_volume(diverged)

@@ -5,7 +5,6 @@ The conformance suite covers what all drivers share.
 
 import os
 import sys
-import tarfile
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -13,14 +12,13 @@ from pathlib import Path
 import pytest
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import archive, base_mounted
-from lxdnode.drivers.storage.base import Driver, Kind, Volume
-from lxdnode.drivers.storage.stream_format import History
+from lxdnode.drivers.storage import base_mounted
+from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.zfs import cli, datasets
 from lxdnode.drivers.storage.zfs.backups import ZfsFormat
 from tests.harness.requirements import require_zfs
 from tests.harness.versions import ROOT
-from tests.harness.zfs import made, run
+from tests.harness.zfs import made, receive_backup, run
 
 pytestmark = pytest.mark.lab
 
@@ -108,18 +106,6 @@ async def test_snapshot_left_by_crash_is_removed_at_mount(tmp_path: Path, monkey
         assert run(*list_all) == ["lxdn-died/containers/c1@daily"]
 
 
-async def accept(_name: str) -> None:
-    """Validate nothing."""
-
-
-async def unpack(pool: Driver, files: list[Path], volumes: History) -> None:
-    backup = files[0].with_name("backup")
-    with tarfile.open(backup, "w") as tarball:
-        for file, name in zip(files, volumes, strict=True):
-            tarball.add(file, archive.stream_path(name))
-    await ZfsFormat(pool, backup.parent).unpack(volumes, (), backup, accept)
-
-
 async def test_volumes_without_common_origin_survive_backup(tmp_path: Path) -> None:
     """A non-optimized import creates such volumes."""
     volumes, copies = [SNAPSHOTS[0], C1], {"s0": Volume(Kind.SNAPSHOT, "c2/s0"), "": C2}
@@ -132,7 +118,7 @@ async def test_volumes_without_common_origin_survive_backup(tmp_path: Path) -> N
         async with ZfsFormat(pool, tmp_path).sending(dict(zip(copies, volumes, strict=True)), bool) as streams:
             for stream, file in zip(streams, files, strict=True):
                 await stream.save(file)
-        await unpack(pool, files, copies)
+        await receive_backup(pool, files, copies)
         for copy in copies.values():
             async with pool.mounted(copy) as path:
                 assert [file.name for file in path.iterdir()] == [copy.kind]
@@ -150,5 +136,5 @@ async def test_backup_stream_with_properties_or_foreign_parent_is_rejected(tmp_p
         for options in (["-p"], ["-i", old]):
             run("sh", "-c", 'zfs send "$@" > "$0"', tmp_path / "stream", *options, new)
             with pytest.raises(DriverError, match="stream is not a plain ZFS stream"):
-                await unpack(pool, [tmp_path / "stream"], {"": C2})
+                await receive_backup(pool, [tmp_path / "stream"], {"": C2})
         assert await pool._list_volumes() == [C1]

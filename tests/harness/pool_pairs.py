@@ -1,13 +1,14 @@
 """Two pools of one driver, and a volume with snapshots to copy between them."""
 
 import os
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 import trio
 
+from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import rsync
 from lxdnode.drivers.storage.base import BACKUP_YAML, Driver, Volume
 from lxdnode.drivers.storage.registry import find, replicas_of
@@ -37,6 +38,24 @@ def replicas(pool: Driver) -> Replicas:
     result = replicas_of(pool)
     assert result is not None
     return result
+
+
+async def replicate(pools: list[Driver], volume: Volume, name: str, parent: str, limit: float = float("inf")) -> int:
+    """Replicate a volume, cutting the stream off after `limit` bytes, and return the stream's size."""
+    sender, receiver = map(replicas, pools)
+    sizes = list[int]()
+
+    async def counted(blocks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
+        async for block in blocks:
+            if sum(sizes) > limit:
+                raise DriverError("the connection broke")
+            sizes.append(len(block))
+            yield block
+
+    await sender.capture("out", name, volume)
+    async with aclosing(sender.send("out", name, parent)) as blocks, aclosing(counted(blocks)) as stream:
+        await receiver.receive("in", name, parent, stream)
+    return sum(sizes)
 
 
 async def create_history(pool: Driver, volumes: Sequence[Volume], size: int = SHARED_SIZE) -> None:

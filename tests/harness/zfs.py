@@ -1,15 +1,46 @@
-"""Helpers for the tests of ZFS quotas and restores."""
+"""Helpers for the tests of ZFS pools."""
 
 import errno
 import os
 import subprocess
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+import tarfile
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
+from lxdnode.drivers.storage import archive
+from lxdnode.drivers.storage.stream_format import History
+from lxdnode.drivers.storage.zfs.backups import ZfsFormat
 from lxdnode.drivers.storage.zfs.driver import Zfs
 
 MIB = 1 << 20
+
+
+@contextmanager
+def zpool(directory: Path, name: str, *options: str, key: bool = False) -> Iterator[None]:
+    """Create a zpool in a file, with options of `zpool create`. With `key`, it is encrypted with a key file."""
+    file = directory / f"{name}.img"
+    run("truncate", "--size=256M", file)
+    if key:
+        key_file = file.with_suffix(".key")
+        key_file.write_bytes(os.urandom(32))
+        options += ("-O", "encryption=on", "-O", "keyformat=raw", "-O", f"keylocation=file://{key_file}")
+    run("zpool", "create", "-m", "none", *options, name, file)
+    try:
+        yield
+    finally:
+        run("zpool", "destroy", name)
+
+
+@asynccontextmanager
+async def made_in_zpool(directory: Path, name: str, *options: str, key: bool = False) -> AsyncIterator[Zfs]:
+    """Yield a pool in the dataset `lxdn-NAME/pool` of a new `zpool`."""
+    with zpool(directory, f"lxdn-{name}", *options, key=key):
+        created = Zfs(directory, name, await Zfs(directory, name, {"source": f"lxdn-{name}/pool"}).create())
+        try:
+            yield created
+        finally:
+            await created.unmount()
 
 
 @asynccontextmanager
@@ -21,6 +52,19 @@ async def made(directory: Path, name: str) -> AsyncIterator[Zfs]:
         yield created
     finally:
         await created.delete()
+
+
+async def receive_backup(pool: Zfs, files: list[Path], volumes: History) -> None:
+    """Create volumes from an optimized backup that consists of the send streams in `files`."""
+
+    async def accept(_name: str) -> None:
+        """Validate nothing."""
+
+    backup = files[0].with_name("backup")
+    with tarfile.open(backup, "w") as tarball:
+        for file, name in zip(files, volumes, strict=True):
+            tarball.add(file, archive.stream_path(name))
+    await ZfsFormat(pool, backup.parent).unpack(volumes, (), backup, accept)
 
 
 def run(*arguments: str | Path) -> list[str]:

@@ -34,7 +34,7 @@ from lxdnode.drivers.storage.stream_format import (
     member_name,
     write_backup_yaml,
 )
-from lxdnode.drivers.storage.zfs.cli import zfs
+from lxdnode.drivers.storage.zfs.cli import send_command, zfs
 from lxdnode.drivers.storage.zfs.datasets import Datasets
 from lxdnode.drivers.storage.zfs.driver import Zfs, dataset_name
 from lxdnode.drivers.storage.zfs.streams import temporary_volume
@@ -82,8 +82,9 @@ class ZfsFormat(StreamFormat):
             label = f"snapshot-{name}" if self.can_migrate([name]) else uuid.uuid4().hex
             snapshot = f"{self._datasets.path(dataset_name(chain))}@{label}"
             await zfs("snapshot", snapshot)
+            base = taken[-1] if taken else ""
             taken.append(snapshot)
-            return ["zfs", "send", *(["-i"] if len(taken) > 1 else []), *taken[-2:]]
+            return send_command(snapshot, base)
 
         async def read(name: str) -> AsyncGenerator[bytes, None]:
             argv = await prepare(name)

@@ -48,6 +48,16 @@ async def sync(dataset: str) -> None:
     await run("zpool", "sync", dataset.partition("/")[0])
 
 
+def send_command(snapshot: str, base: str = "") -> list[str]:
+    """Return the command that writes a snapshot as a stream, or only its difference from the snapshot `base`.
+
+    Without `-L`, records above 128 KiB are split. When the receiver later sends an increment back, its small records
+    land on the large ones of the original, and ZFS silently replaces most of each file with zeros. The option has no
+    effect on a dataset that has never had large records, so any pool can receive those.
+    """
+    return ["zfs", "send", "-L", *(("-i", base) if base else ()), snapshot]
+
+
 def dataset_of(snapshot: str) -> str:
     """Return the dataset that a ZFS snapshot belongs to."""
     return snapshot.partition("@")[0]

@@ -22,7 +22,7 @@ from lxdnode.drivers.command import run, running
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import DIRECTORIES, Kind
 from lxdnode.drivers.storage.zfs import quotas
-from lxdnode.drivers.storage.zfs.cli import NONE, dataset_of, destroy, exists, get, roll_back, zfs
+from lxdnode.drivers.storage.zfs.cli import NONE, dataset_of, destroy, exists, get, roll_back, send_command, zfs
 
 logger = structlog.get_logger(__name__)
 
@@ -102,7 +102,7 @@ class Datasets:
             async with running("zfs", "receive", "-u", self.path(target), name=name, stdin=read):
                 os.close(read)
                 try:
-                    await run("zfs", "send", *(("-i", base) if base else ()), snapshot, stdout=write)
+                    await run(*send_command(snapshot, base), stdout=write)
                 finally:
                     os.close(write)
             await zfs("destroy", f"{self.path(target)}@{snapshot.partition('@')[2]}")
@@ -118,7 +118,7 @@ class Datasets:
         [[written]] = await zfs("get", "-Hp", "-o", "value", f"written@{origin}", snapshot)
         if not written.isdigit() or int(written) > _MAX_WRITTEN_BY_CLONING:
             return False
-        return len(await run("zfs", "send", "-i", origin, snapshot)) == _EMPTY_STREAM
+        return len(await run(*send_command(snapshot, origin))) == _EMPTY_STREAM
 
     async def _image_snapshot(self, name: str) -> str:
         """Return the snapshot of an image volume from which a dataset was cloned, directly or not, or ""."""

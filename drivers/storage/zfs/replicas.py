@@ -20,7 +20,7 @@ from lxdnode.drivers.storage import tar_transfer
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.replicas import Captured, Replicas
 from lxdnode.drivers.storage.zfs import quotas, streams
-from lxdnode.drivers.storage.zfs.cli import NONE, dataset_of, exists, get, sync, zfs
+from lxdnode.drivers.storage.zfs.cli import NONE, dataset_of, exists, get, send_command, sync, zfs
 from lxdnode.drivers.storage.zfs.datasets import REPLICA_SNAPSHOT
 from lxdnode.drivers.storage.zfs.driver import Zfs, dataset_name
 
@@ -114,11 +114,11 @@ class ZfsReplicas(Replicas):
         snapshot = await self._source(copy)
         base = await self._find(set_name, parent) if parent else None
         base = base and await self._source(base)
-        if base == snapshot:  # Two snapshot volumes have one origin, and a stream cannot start where it ends.
-            base = None
-        options = ("-i", base) if base and await streams.is_ancestor(self._datasets, base, snapshot) else ()
-        yield _INCREMENTAL if options else _COMPLETE
-        argv = ("zfs", "send", *options, snapshot)
+        # Two snapshot volumes can have one origin, and a stream cannot start where it ends.
+        if not base or base == snapshot or not await streams.is_ancestor(self._datasets, base, snapshot):
+            base = ""
+        yield _INCREMENTAL if base else _COMPLETE
+        argv = send_command(snapshot, base)
         async with command.running(*argv, name=f"sending {snapshot}", stdout=subprocess.PIPE) as process:
             async for block in tar_transfer.blocks(process):
                 yield bytes(block)
