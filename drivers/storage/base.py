@@ -415,6 +415,9 @@ class Driver(ABC):
     async def reenable_quotas(self) -> None:  # noqa: B027  # Most drivers never lose their quotas.
         """Re-enable volume quotas that the kernel has dropped, or could not enforce in full. Called periodically."""
 
+    async def free_deleted_space(self) -> None:  # noqa: B027  # Only ZFS keeps deleted volumes for others.
+        """Free the space of the deleted volumes that another program has needed until now. Called periodically."""
+
     @abstractmethod
     async def create_volume(self, volume: Volume, *, image: ImageContent | None = None) -> Path:
         """Create a volume, empty or from an image, and return its path.
@@ -480,6 +483,15 @@ class Driver(ABC):
 
         Raises:
             RestoreRefused: The call failed without changing any file.
+        """
+
+    async def check_delete(self, volumes: Sequence[Volume]) -> None:  # noqa: B027  # Others can rarely depend on ours.
+        """Raise `DriverError` if another program still needs one of the volumes, so that a deletion must not begin.
+
+        Call this before recording a deletion that a user has requested. Missing volumes are ignored.
+
+        Args:
+            volumes: Snapshots first, followed by their volume if that is deleted too.
         """
 
     @abstractmethod

@@ -1,6 +1,7 @@
 """Warn about nearly full storage pools in this member's log.
 
-Each threshold crossing is logged once. The same periodic check lets each driver maintain its volume limits.
+Each threshold crossing is logged once. The same periodic check lets each driver maintain its volume limits, and free
+the space of deleted volumes.
 """
 
 from collections.abc import Callable, Iterable
@@ -39,6 +40,7 @@ class UsageMonitor:
                 current["breakdown"] = message
             else:
                 await pool.reenable_quotas()
+                await pool.free_deleted_space()
         # The pool was just deleted, or Ceph is unreachable. Its users get their own errors.
         except (DriverError, OSError) as error:
             logger.info("failed to read storage pool usage", pool=pool.pool, error=str(error))

@@ -6,7 +6,7 @@ that fill up, and storage that is shared with other programs.
 
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager, nullcontext
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -27,7 +27,7 @@ from tests.harness.driver_pools import (
     nearly_full,
     run,
 )
-from tests.harness.pool_pairs import replicas
+from tests.harness.pool_pairs import replicas, replicate
 from tests.harness.random_files import MIB, Contents, RandomChanges, contents, write_at
 from tests.harness.requirements import require_ceph, require_thin_pools, require_zfs
 
@@ -119,12 +119,6 @@ _DEFAULTS = {
 }
 
 
-async def replicate(sender: Driver, receiver: Driver, volume: Volume, name: str, parent: str) -> None:
-    await replicas(sender).capture("out", name, volume)
-    async with aclosing(replicas(sender).send("out", name, parent)) as blocks:
-        await replicas(receiver).receive("in", name, parent, blocks)
-
-
 async def hand_over(old: Driver, new: Driver, volume: Volume, name: str) -> None:
     """Start the replica `name` in the pool `new`, and keep it in the pool `old` as the parent for the way back."""
     await replicas(new).promote("in", name, volume)
@@ -169,10 +163,10 @@ async def test_volume_is_the_same_after_moving_there_and_back_and_on(case: str, 
         for number, (old, new) in enumerate([(a, b), (b, a), (a, c)]):
             change(old)
             if driver in REPLICATING:
-                await replicate(old, new, volume, f"first{number}", "last0" if new is a else "")
+                await replicate([old, new], volume, f"first{number}", "last0" if new is a else "")
                 change(old)
                 expected = await read(old, volume)
-                await replicate(old, new, volume, f"last{number}", f"first{number}")
+                await replicate([old, new], volume, f"last{number}", f"first{number}")
                 await hand_over(old, new, volume, f"last{number}")
             else:
                 expected = await read(old, volume)

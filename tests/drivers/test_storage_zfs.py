@@ -51,8 +51,8 @@ async def test_foreign_clone_prevents_deletion_of_its_origin(tmp_path: Path) -> 
         (await pool.create_volume(C1) / "note").write_text("kept")
         run("zfs", "snapshot", "lxdn-shared/containers/c1@mine")
         run("zfs", "clone", "lxdn-shared/containers/c1@mine", "lxdn-shared/mine")
-        for remove in (partial(pool.delete_volume, C1), pool.delete):
-            with pytest.raises(DriverError, match=r'of this pool \(lxdn-shared/mine\)\. .* run "zfs promote" on them'):
+        for remove in (partial(pool.check_delete, [C1]), pool.delete):
+            with pytest.raises(DriverError, match=r'because of the clone lxdn-shared/mine\. .*"zfs promote"'):
                 await remove()
             await pool.mount()
             assert (pool.path(C1) / "note").read_text() == "kept"

@@ -50,7 +50,7 @@ async def test_quota_holds_after_origin_and_image_are_deleted(pool: Zfs) -> None
     assert 3 * MIB <= (await pool.usage(C2) or 0) < 4 * MIB
     assert_room(pool.path(C2), 5)
     await pool.delete_volume(C2)
-    assert [name for name in await pool.datasets.all() if "/" in name] == []
+    assert await pool.datasets.all() == []
 
 
 @pytest.mark.parametrize("is_replicated", [False, True])
@@ -125,7 +125,7 @@ async def test_quota_holds_after_move_and_takeover(pool: Zfs, tmp_path: Path) ->
         assert_room(other.path(C1), 3)
         await receiver.prune("in")
         assert_room(other.path(C1), 3)
-        assert {name for name in await other.datasets.all() if "/" in name} == {"containers/c1", "containers/c2"}
+        assert set(await other.datasets.all()) == {"containers/c1", "containers/c2"}
 
 
 async def test_size_below_usage_is_refused_and_reservation_follows_size(pool: Zfs) -> None:

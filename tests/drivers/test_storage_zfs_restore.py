@@ -14,11 +14,11 @@ from lxdnode.drivers.storage.zfs.driver import Zfs, dataset_name
 from lxdnode.drivers.storage.zfs.restore import Restore
 from tests.harness.requirements import require_zfs
 from tests.harness.sample_volumes import C1, C2, SNAPSHOT
-from tests.harness.zfs import MIB, assert_room, fill, made, number, run
+from tests.harness.zfs import MIB, assert_room, fill, made_in_zpool, number, run
 
 pytestmark = pytest.mark.lab
 
-DATASET = "lxdn-admin/containers/c1"
+DATASET = "lxdn-admin/pool/containers/c1"
 STAGE = Volume(Kind.SNAPSHOT, "c1/stage")
 ADDITIONS = {
     "snapshot": "zfs snapshot -r lxdn-admin@daily && zfs hold backup $0@daily",
@@ -38,7 +38,7 @@ zfs allow $0
 async def pool(tmp_path: Path) -> AsyncIterator[Zfs]:
     """A pool in which C1 has the file `after`, and its snapshot has `before`, of 5 MiB."""
     require_zfs()
-    async with made(tmp_path, "admin") as created:
+    async with made_in_zpool(tmp_path, "admin") as created:  # Holds would prevent the deletion of the pool.
         path = await created.create_volume(C1)
         fill(path / "before", 5)
         await created.copy_volume(C1, SNAPSHOT)
@@ -111,7 +111,7 @@ async def test_snapshot_with_additions_is_not_deleted_by_a_restore(pool: Zfs) ->
         await pool.check_restore(SNAPSHOT, C1, 0, [STAGE])
     run("zfs", "hold", "backup", daily)
     with pytest.raises(DriverError, match=f"hold on {daily}"):
-        await pool.delete_volume(STAGE)
+        await pool.check_delete([STAGE])
 
 
 class Killed(BaseException):

@@ -37,6 +37,7 @@ from lxdnode.drivers.storage.stream_format import (
 from lxdnode.drivers.storage.zfs.cli import send_command, zfs
 from lxdnode.drivers.storage.zfs.datasets import Datasets
 from lxdnode.drivers.storage.zfs.driver import Zfs, dataset_name
+from lxdnode.drivers.storage.zfs.ownership import MARK, MARKED
 from lxdnode.drivers.storage.zfs.streams import temporary_volume
 
 _HEADER = struct.Struct("=8xQQ8xIIQQ")
@@ -81,7 +82,7 @@ class ZfsFormat(StreamFormat):
             # After a migration, LXD keeps only the ZFS snapshots that are named like its own.
             label = f"snapshot-{name}" if self.can_migrate([name]) else uuid.uuid4().hex
             snapshot = f"{self._datasets.path(dataset_name(chain))}@{label}"
-            await zfs("snapshot", snapshot)
+            await zfs("snapshot", *MARKED, snapshot)
             base = taken[-1] if taken else ""
             taken.append(snapshot)
             return send_command(snapshot, base)
@@ -119,7 +120,7 @@ class ZfsFormat(StreamFormat):
         try:
             for name, volume in volumes.items():
                 await fetch(Subvolume("/", name), partial(receive_one, name))
-                await zfs("clone", snapshots[name], datasets.path(dataset_name(volume)))
+                await zfs("clone", *MARKED, snapshots[name], datasets.path(dataset_name(volume)))
             await datasets.release_snapshots(snapshots.values())
         finally:
             with trio.CancelScope(shield=True):
@@ -143,11 +144,13 @@ async def _receive(blocks: AsyncIterator[bytes], member: str, snapshot: str, bas
     while len(head) < _HEADER.size and (block := await anext(blocks, b"")):
         head += block
     identity = _check(head, member, base)
+    argv = ("zfs", "receive", "-u", *MARKED, snapshot)
     async with (
-        command.running("zfs", "receive", "-u", snapshot, name=f"receiving {member}", stdin=subprocess.PIPE) as process,
+        command.running(*argv, name=f"receiving {member}", stdin=subprocess.PIPE) as process,
         aclosing(tar_transfer.prepend(head, blocks)) as receiver,
     ):
         await tar_transfer.feed(process, receiver)
+    await zfs("set", MARK, snapshot)  # `zfs receive` has marked only the dataset.
     return identity
 
 

@@ -27,6 +27,11 @@ async def exists(dataset: str) -> bool:
     return True
 
 
+async def is_empty(dataset: str) -> bool:
+    """Return whether a dataset has no children, snapshots or bookmarks."""
+    return len(await zfs("list", "-H", "-d", "1", "-t", "all", "-o", "name", dataset)) == 1
+
+
 async def get(dataset: str, *properties: str) -> list[str]:
     """Return the values of a dataset's properties, with sizes in bytes."""
     [values] = await zfs("list", "-H", "-p", "-o", ",".join(properties), dataset)

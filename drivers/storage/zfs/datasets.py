@@ -5,13 +5,17 @@ of its clones, and the snapshot is deleted with the last clone. A promoted clone
 clones have a quota, the origin is instead retired: hidden until they are gone. Rejected: raising the quota of a
 promoted clone, which its instance can then fill with other data. Dependent datasets are never destroyed, since they may
 be someone else's.
+
+Others can keep a dataset from being destroyed: with a hold, with a clone, or with a snapshot whose name prevents the
+promotion. Such a dataset is set aside under a hidden name until it is free. Rejected: failing, which would let a backup
+tool stop replications, moves and failovers halfway. A deletion that a user requests is refused beforehand instead.
 """
 
 import os
 import re
 import uuid
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
@@ -22,25 +26,30 @@ from lxdnode.drivers.command import run, running
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import DIRECTORIES, Kind
 from lxdnode.drivers.storage.zfs import quotas
-from lxdnode.drivers.storage.zfs.cli import NONE, dataset_of, destroy, exists, get, roll_back, send_command, zfs
+from lxdnode.drivers.storage.zfs.cli import NONE, dataset_of, destroy, get, is_empty, roll_back, send_command, zfs
+from lxdnode.drivers.storage.zfs.ownership import MARK, MARKED, Entry, inventory
 
 logger = structlog.get_logger(__name__)
 
 DESCRIPTION = "lxd-node:description"
 """Property that holds the encoded description of a custom volume or of its snapshot."""
-_SNAPSHOT = re.compile(r".*@[0-9a-f]{32}")
-"""Matches this driver's snapshot names. Snapshots that administrators create have descriptive names."""
-REPLICA_SNAPSHOT = re.compile(r".*@replica-([\w-]+)\.([\w-]+)")
+_TEMPORARY_SNAPSHOT = re.compile(r".*@[0-9a-f]{32}")
+"""Tells those of this driver's snapshots that only its clones need from those of replicas."""
 RETIRED = "images/.retired-"
 """Prefix of the deleted datasets that clones still depend on."""
+SET_ASIDE = "images/.kept-"
+"""Prefix of the deleted datasets that others keep from being destroyed."""
 KINDS = {directory: kind for kind, (directory, _mode) in DIRECTORIES.items()}
 """The type of the volumes under each parent dataset."""
-_OWN_SETTING = re.compile(rf"(?:{DESCRIPTION}|recordsize)=.*|mountpoint=legacy|canmount=noauto")
+_OWN_SETTING = re.compile(rf"(?:{DESCRIPTION}|recordsize)=.*|{MARK}|mountpoint=legacy|canmount=noauto")
 """Matches the properties, other than limits, that this driver or LXD sets on a volume."""
 _MAX_WRITTEN_BY_CLONING = 64 << 10
 """Upper bound in bytes for the one block that ZFS rewrites in a new clone. A small change can take less than that."""
 _EMPTY_STREAM = 624
 """Bytes of a send stream that has only its first and last record."""
+_WITH_SNAPSHOTS = "filesystem,volume,snapshot"
+_CANNOT_PROMOTE = re.compile(r"conflicting snapshot|is busy")
+"""Matches the errors of `zfs promote` if both datasets have a snapshot of one name, or a snapshot is being sent."""
 _delete_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
 """Deletion lock per base dataset. The clone being promoted must not be deleted at the same time."""
 
@@ -56,13 +65,26 @@ class Datasets:
         return f"{self.base}/{name}"
 
     async def all(self) -> list[str]:
-        """Return the relative names of all datasets, including the parent dataset of each volume type."""
-        listing = await zfs("list", "-H", "-r", "-t", "filesystem", "-o", "name", self.base)
+        """Return the relative names of this driver's datasets. The parent dataset of a volume type is not included."""
+        return [path.removeprefix(f"{self.base}/") for path in await self._own()]
+
+    async def _own(self, *properties: str) -> dict[str, Entry]:
+        """Return this driver's datasets by full name, with some of their properties."""
+        return {entry.name: entry for entry in await inventory([self.base], "filesystem", *properties) if entry.is_own}
+
+    async def children(self) -> list[str]:
+        """Return the relative names of the datasets directly below the pool's root dataset, whoever owns them."""
+        listing = await zfs("list", "-H", "-d", "1", "-t", "filesystem", "-o", "name", self.base)
         return [name.removeprefix(f"{self.base}/") for [name] in listing if name != self.base]
+
+    async def snapshots(self) -> list[str]:
+        """Return the full names of this driver's ZFS snapshots, except those that only await their last clone."""
+        entries = await inventory([self.base], "snapshot", "defer_destroy")
+        return [entry.name for entry in entries if entry.is_own and entry.values["defer_destroy"] == "off"]
 
     async def create(self, name: str) -> None:
         """Create an empty dataset."""
-        await zfs("create", self.path(name))
+        await zfs("create", *MARKED, self.path(name))
 
     @asynccontextmanager
     async def temporary_snapshots(self, *names: str) -> AsyncIterator[list[str]]:
@@ -72,7 +94,7 @@ class Datasets:
         """
         moment = uuid.uuid4().hex
         snapshots = [f"{self.path(name)}@{moment}" for name in names]
-        await zfs("snapshot", *snapshots)
+        await zfs("snapshot", *MARKED, *snapshots)
         try:
             yield snapshots
         finally:
@@ -88,7 +110,7 @@ class Datasets:
         """Clone the current state of a dataset. This is instant and uses no space."""
         async with self.temporary_snapshots(source) as [snapshot]:
             quota = (await quotas.read(snapshot)).for_copy()
-            await zfs("clone", "-o", quota.assignment, snapshot, self.path(target))
+            await zfs("clone", *MARKED, "-o", quota.assignment, snapshot, self.path(target))
 
     async def duplicate(self, source: str, target: str, *, rebase: bool = False) -> None:
         """Create a copy that is independent of a dataset, with `zfs send` and `zfs receive`.
@@ -99,7 +121,7 @@ class Datasets:
         async with self.temporary_snapshots(source) as [snapshot]:
             read, write = os.pipe()
             name = f"copy {self.path(source)}"
-            async with running("zfs", "receive", "-u", self.path(target), name=name, stdin=read):
+            async with running("zfs", "receive", "-u", *MARKED, self.path(target), name=name, stdin=read):
                 os.close(read)
                 try:
                     await run(*send_command(snapshot, base), stdout=write)
@@ -129,8 +151,7 @@ class Datasets:
 
     async def release_stale_snapshots(self) -> None:
         """Release the temporary snapshots that a previous daemon process left behind. The pool must be idle."""
-        listing = await zfs("list", "-H", "-r", "-t", "snapshot", "-o", "name,defer_destroy", self.base)
-        left = [name for name, leaves in listing if leaves == "off" and _SNAPSHOT.fullmatch(name)]
+        left = list(filter(_TEMPORARY_SNAPSHOT.fullmatch, await self.snapshots()))
         try:
             await self.release_snapshots(left)
         except DriverError as error:
@@ -138,60 +159,80 @@ class Datasets:
                 "failed to delete a snapshot left by a previous daemon process", dataset=self.base, error=str(error)
             )
 
+    async def check_delete(self, names: Collection[str]) -> None:
+        """Raise `DriverError` if others still need one of some datasets. Missing datasets are ignored."""
+        own = await self._own()
+        if paths := [path for path in map(self.path, names) if path in own]:
+            entries = await inventory(paths, _WITH_SNAPSHOTS, "userrefs", "clones", depth=1)
+            _refuse(paths[-1], _children(entries, paths) + _claims(entries, own))
+
     async def delete(self, name: str) -> None:
-        """Delete a dataset if it exists. Its clones keep their data, and their usage and quota if they have one.
+        """Delete a dataset if it exists and is ours. Its clones keep their data, and their usage and quota.
 
         Raises:
-            DriverError: It has a held snapshot, or its only clones are datasets that are not volumes of this pool.
+            DriverError: It has child datasets.
         """
         async with _delete_locks[self.base]:
-            if name in await self.all():  # Check the list, because `zfs` fails on names that it considers invalid.
-                await self._collect(await self._delete(self.path(name)))
+            await self._collect(await self._delete(self.path(name)))
 
-    async def collect_retired(self) -> None:
-        """Free what no clone needs of the retired datasets. A crash may have interrupted that."""
+    async def collect(self, *prefixes: str) -> None:
+        """Free what nobody needs any more of the `RETIRED` or `SET_ASIDE` datasets."""
         async with _delete_locks[self.base]:
             for name in await self.all():
-                if name.startswith(RETIRED) and await exists(self.path(name)):
+                if name.startswith(prefixes):
                     await self._collect(self.path(name))
 
     async def _collect(self, path: str) -> None:
-        """Free what no clone needs of a dataset and its origins, if they are retired. Failures are logged."""
+        """Free what nobody needs of a dataset and its origins, if they are deleted already. Failures are logged."""
         try:
-            while path.startswith(self.path(RETIRED)):
+            while path.startswith((self.path(RETIRED), self.path(SET_ASIDE))):
                 path = await self._delete(path)
         except DriverError as error:
             logger.warning("failed to free the space of a deleted volume", dataset=path, error=str(error))
 
     async def _delete(self, path: str) -> str:
-        """Destroy or retire a dataset, and return the dataset to pass to `_collect`."""
-        listing = await zfs("list", "-Hp", "-d", "1", "-t", "filesystem,snapshot", "-o", "name,origin,userrefs", path)
-        if held := [name for name, _origin, holds in listing if holds not in ("0", NONE)]:
-            raise DriverError(f'Cannot delete {path}: there is a hold on {", ".join(held)}. Run "zfs release" first')
-        if len(listing) > 1 and (cloned := await self.cloned_snapshots(path)):
-            newest, clones = cloned[0]  # Promoting one of these also moves all older snapshots.
-            volumes = [clone for clone in clones if self.is_volume(clone)]
-            if not volumes:
-                raise DriverError(_has_clones_message(path, clones))
-            heirs = [name for name, quota in await zfs("list", "-Hp", "-o", "name,quota", *volumes) if quota == "0"]
+        """Destroy, retire or set aside a dataset, and return the dataset to pass to `_collect`."""
+        own = await self._own("origin", "quota")
+        if path not in own:
+            return NONE
+        entries = await inventory([path], _WITH_SNAPSHOTS, "userrefs", "clones", "createtxg", depth=1)
+        _refuse(path, _children(entries, [path]))
+        if claims := _claims(entries, own):
+            return await self._set_aside(path, ", ".join(claims))
+        if cloned := [entry for entry in entries if entry.clones]:
+            # Promoting a clone of the newest snapshot also moves all older snapshots.
+            newest = max(cloned, key=lambda entry: int(entry.values["createtxg"]))
+            heirs = [clone for clone in newest.clones if own[clone].values["quota"] == "0"]
             if not heirs:
-                return await self._retire(path, newest)
-            await zfs("promote", heirs[0])
+                return await self._retire(path, newest.name)
+            if not await _promote(heirs[0]):
+                return await self._set_aside(path, f"snapshots that {heirs[0]} cannot take over")
         await destroy("-r", path)
-        return dataset_of(listing[0][1])
+        return dataset_of(own[path].values.get("origin", NONE))
 
     async def _retire(self, path: str, newest: str) -> str:
         """Hide a dataset and return its new name. If it is hidden, free all that is newer than snapshot `newest`."""
         if path.startswith(self.path(RETIRED)):
-            quota = quotas.Quota(image=(await quotas.read(path)).image)
-            await zfs("set", quota.assignment, *(f"{name}=none" for name in quotas.SPACE_PROPERTIES), path)
+            await _remove_limits(path)
             await roll_back("-r", newest)
             return NONE
+        return await self._hide(path, RETIRED, newest)
+
+    async def _set_aside(self, path: str, reason: str) -> str:
+        """Hide a dataset with all its snapshots, unless that has been done. Nothing is left for `_collect`."""
+        if not path.startswith(self.path(SET_ASIDE)):
+            hidden = await self._hide(path, SET_ASIDE, path)
+            logger.warning("keeping the data of a deleted volume", dataset=path, kept_as=hidden, because_of=reason)
+            await _remove_limits(hidden)
+        return NONE
+
+    async def _hide(self, path: str, prefix: str, files: str) -> str:
+        """Rename a dataset to a new name with a prefix, and return that. `files` is the dataset or its snapshot."""
         if quotas.IMAGE.fullmatch(path):  # Its new name will not show that it is an image.
-            await zfs("set", (await quotas.read(newest)).assignment, path)
-        retired = self.path(f"{RETIRED}{uuid.uuid4()}")
-        await zfs("rename", path, retired)
-        return retired
+            await zfs("set", (await quotas.read(files)).assignment, path)
+        hidden = self.path(f"{prefix}{uuid.uuid4()}")
+        await zfs("rename", path, hidden)
+        return hidden
 
     async def cloned_snapshots(self, path: str) -> list[tuple[str, list[str]]]:
         """Return each ZFS snapshot of a dataset that has clones, with those, newest first. All names are full."""
@@ -202,18 +243,13 @@ class Datasets:
         """Charge a clone for the data of its origins, as far back as `is_donor` accepts their full dataset names."""
         async with _delete_locks[self.base]:
             while is_donor(dataset_of((await get(self.path(name), "origin"))[0])):
-                await zfs("promote", self.path(name))
+                if not await _promote(self.path(name)):
+                    break
 
     async def foreign_objects(self, *paths: str) -> list[str]:
         """Describe the snapshots, bookmarks, holds, clones and children that others have added to some datasets."""
-        found = []
-        for name, holds, clones in await zfs("list", "-Hpr", "-t", "all", "-o", "name,userrefs,clones", *paths):
-            if not (name in paths or _SNAPSHOT.fullmatch(name) or REPLICA_SNAPSHOT.fullmatch(name)):
-                found.append(name)
-            elif holds not in ("0", NONE):
-                found.append(f"the hold on {name}")
-            found += [clone for clone in clones.split(",") if clone not in ("", NONE) and not self.is_volume(clone)]
-        return found
+        entries = await inventory(paths, "all", "userrefs", "clones")
+        return [entry.name for entry in entries if not entry.is_own] + _claims(entries, await self._own())
 
     async def foreign_settings(self, path: str) -> list[str]:
         """Describe the properties and delegated permissions that others have set on a dataset."""
@@ -233,28 +269,30 @@ class Datasets:
         """Return the properties, other than limits, that this driver has set on a dataset, as NAME=VALUE."""
         return list(filter(_OWN_SETTING.fullmatch, map("=".join, (await _settings(path)).items())))
 
-    async def require_no_foreign(self, *, include_datasets: bool) -> None:
-        """Raise `DriverError` if deleting the pool would affect ZFS datasets that are not its volumes.
-
-        Args:
-            include_datasets: Also reject unrelated datasets under the pool's root dataset. Unrelated clones of volumes
-                are always rejected.
-        """
-        listing = await zfs("list", "-H", "-r", "-t", "snapshot", "-o", "name,clones", self.base)
-        for snapshot, clones in listing:
-            others = [clone for clone in clones.split(",") if clone not in ("", NONE) and not self.is_volume(clone)]
-            if others:
-                raise DriverError(_has_clones_message(snapshot.partition("@")[0], others))
-        others = [self.path(name) for name in await self.all() if name.partition("/")[0] not in KINDS]
-        if include_datasets and others:
+    async def require_no_foreign(self) -> None:
+        """Raise `DriverError` if destroying `base` as a whole would affect the datasets, holds or clones of others."""
+        entries = await inventory([self.base], _WITH_SNAPSHOTS, "userrefs", "clones")
+        own = {self.base, *map(self.path, KINDS), *(entry.name for entry in entries if entry.is_own)}
+        _refuse(self.base, _claims(entries, own))
+        if others := [entry.name for entry in entries if "@" not in entry.name and entry.name not in own]:
             raise DriverError(
                 f"Deleting {self.base} would also destroy {', '.join(others)}, which is not one of its volumes. "
                 "Move it away first"
             )
 
-    def is_volume(self, path: str) -> bool:
-        """Return whether the dataset with the full name `path` is a volume of the pool."""
-        return self.kind_of(path) is not None
+    async def delete_all(self) -> None:
+        """Delete this driver's datasets, and the parent dataset of each volume type unless others have added to it.
+
+        Raises:
+            DriverError: Others still need one of the datasets. Nothing has been deleted.
+        """
+        names = await self.all()
+        await self.check_delete(names)
+        for name in names:
+            await self.delete(name)
+        for name in await self.children():
+            if name in KINDS and await is_empty(self.path(name)):
+                await destroy(self.path(name))
 
     def kind_of(self, path: str) -> Kind | None:
         """Return the volume type of the dataset or snapshot with the full name `path`, or None if it has none."""
@@ -271,8 +309,8 @@ class Datasets:
 
     async def descriptions(self) -> dict[str, str]:
         """Return the encoded description of each dataset by relative name, or "" if it has none."""
-        listing = await zfs("list", "-H", "-r", "-t", "filesystem", "-o", f"name,{DESCRIPTION}", self.base)
-        return {name.removeprefix(f"{self.base}/"): "" if text == NONE else text for name, text in listing[1:]}
+        own = await self._own(DESCRIPTION)
+        return {path.removeprefix(f"{self.base}/"): entry.values.get(DESCRIPTION, "") for path, entry in own.items()}
 
     async def set_description(self, name: str, encoded: str) -> None:
         """Store the encoded description of a dataset."""
@@ -290,13 +328,45 @@ class Datasets:
         return max(int(used) - exempt, int(referenced) - quota.image, 0)
 
 
-def _has_clones_message(path: str, clones: Iterable[str]) -> str:
-    """Return the error message for a dataset that cannot be deleted because it has foreign clones."""
-    names = ", ".join(clones)
-    return (
-        f'{path} is needed by clones that are not volumes of this pool ({names}). Destroy them or run "zfs '
-        'promote" on them first'
-    )
+def _children(entries: Iterable[Entry], parents: Collection[str]) -> list[str]:
+    """Describe the child datasets in the inventory of some datasets."""
+    return [f"the child dataset {entry.name}" for entry in entries if dataset_of(entry.name) not in parents]
+
+
+def _claims(entries: Iterable[Entry], own: Collection[str]) -> list[str]:
+    """Describe the holds on the snapshots in an inventory, and their clones other than the datasets `own`."""
+    found = []
+    for entry in entries:
+        if entry.is_held:
+            found.append(f"the hold on {entry.name}")
+        found += [f"the clone {clone}" for clone in entry.clones if clone not in own]
+    return found
+
+
+def _refuse(path: str, obstacles: Collection[str]) -> None:
+    """Raise `DriverError` if anything prevents the deletion of a dataset."""
+    if obstacles:
+        raise DriverError(
+            f'Cannot delete {path} because of {", ".join(obstacles)}. First run "zfs release" for a hold, '
+            '"zfs promote" for a clone, or "zfs rename" for a child dataset'
+        )
+
+
+async def _promote(path: str) -> bool:
+    """Let a clone take over the snapshots of its origin. Return False if the snapshots of others prevent that."""
+    try:
+        await zfs("promote", path)
+    except DriverError as error:
+        if _CANNOT_PROMOTE.search(str(error)):
+            return False
+        raise
+    return True
+
+
+async def _remove_limits(path: str) -> None:
+    """Remove the quotas and reservations of a deleted dataset."""
+    quota = quotas.Quota(image=(await quotas.read(path)).image)
+    await zfs("set", quota.assignment, *(f"{name}=none" for name in quotas.SPACE_PROPERTIES), path)
 
 
 async def _settings(path: str) -> dict[str, str]:

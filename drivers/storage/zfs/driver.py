@@ -1,6 +1,6 @@
 """Storage pools on ZFS, with one child dataset per volume."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import ClassVar
@@ -17,8 +17,9 @@ from lxdnode.drivers.storage import block_volume_files, disk_attributes, fsutil
 from lxdnode.drivers.storage.base import DIRECTORIES, Capabilities, Kind, Resources, Volume
 from lxdnode.drivers.storage.base_recoverable import DescribeLxdSnapshot, RecoverableDriver
 from lxdnode.drivers.storage.zfs import lxd_layout, quotas, streams
-from lxdnode.drivers.storage.zfs.cli import BUSY, NONE, get, sync
-from lxdnode.drivers.storage.zfs.datasets import KINDS, RETIRED, Datasets
+from lxdnode.drivers.storage.zfs.cli import BUSY, NONE, exists, get, sync
+from lxdnode.drivers.storage.zfs.datasets import KINDS, RETIRED, SET_ASIDE, Datasets
+from lxdnode.drivers.storage.zfs.ownership import MARK
 from lxdnode.drivers.storage.zfs.restore import Restore, finish_replacements
 from lxdnode.drivers.storage.zfs.zpool import ZfsBacking
 
@@ -70,6 +71,8 @@ class Zfs(RecoverableDriver):
         if not (self.is_mounted and await own._backing.is_claimed()):  # Otherwise an interrupted attempt mounted it.
             await own._backing.require_unused()
             await lxd_layout.check(own.datasets)
+            if not await own._backing.has_marks():
+                await lxd_layout.mark_volumes(own.datasets)
             await own._backing.take_over()
             await lxd_layout.convert(own.datasets, describe)
         async with Rollback() as undo:
@@ -133,7 +136,7 @@ class Zfs(RecoverableDriver):
 
     async def _delete_stale(self) -> None:
         await self.datasets.release_stale_snapshots()
-        await self.datasets.collect_retired()
+        await self.datasets.collect(RETIRED, SET_ASIDE)
         await finish_replacements(self.datasets)
 
     async def delete_leftovers(self) -> None:
@@ -142,6 +145,9 @@ class Zfs(RecoverableDriver):
 
     async def reenable_quotas(self) -> None:
         await quotas.tighten(self.datasets.base)
+
+    async def free_deleted_space(self) -> None:
+        await self.datasets.collect(SET_ASIDE)
 
     # Volumes.
 
@@ -171,6 +177,16 @@ class Zfs(RecoverableDriver):
         await run("mount", *args, self.datasets.path(dataset_name(volume)), path)
         if volume.kind in (Kind.CONTAINER, Kind.CUSTOM):
             await self._match_disk(volume)
+
+    async def activate(self, volume: Volume) -> None:
+        path = self.datasets.path(dataset_name(volume))
+        needs_mount = volume.kind in (Kind.CONTAINER, Kind.CUSTOM) and not self.path(volume).is_mount()
+        if needs_mount and not await self.has_volume(volume) and await exists(path):
+            raise DriverError(
+                f'The dataset {path} is not marked as a volume of storage pool "{self.pool}". If you have restored the '
+                f'volume from a backup, run "zfs set {MARK} {path}"'
+            )
+        await super().activate(volume)
 
     async def _match_disk(self, volume: Volume) -> None:
         """Give a mounted volume the record size of its disk, which clones and streams keep only for the file.
@@ -244,9 +260,12 @@ class Zfs(RecoverableDriver):
             await self.copy_volume(snapshot, volume)
         await Restore(self.datasets, dataset_name(snapshot), name, partial(self._unmounted, volume), copy_files).run()
 
+    async def check_delete(self, volumes: Sequence[Volume]) -> None:
+        await self.datasets.check_delete([dataset_name(volume) for volume in volumes])
+
     async def delete_volume(self, volume: Volume) -> None:
         async with Rollback() as undo:
-            undo.add(f"mount {volume} again", self._expose, volume)  # It stays if a foreign clone depends on it.
+            undo.add(f"mount {volume} again", self._expose, volume)  # It stays if it has a child dataset.
             await super().delete_volume(volume)
 
     async def _destroy(self, volume: Volume) -> None:
@@ -302,7 +321,7 @@ def dataset_name(volume: Volume) -> str:
 def _volume_of(name: str) -> Volume | None:
     """Return the volume that a dataset stands for, or None if the dataset is not a volume."""
     directory, slash, own = name.partition("/")
-    if not slash or directory not in KINDS or name.startswith(RETIRED):
+    if not slash or directory not in KINDS or name.startswith((RETIRED, SET_ASIDE)):
         return None
     kind = KINDS[directory]
     return Volume(kind, own.replace(":", "/", 1) if kind is Kind.SNAPSHOT else own)

@@ -12,8 +12,9 @@ import structlog
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base_recoverable import DescribeLxdSnapshot, encode_description, unsupported
-from lxdnode.drivers.storage.zfs.cli import destroy, zfs
+from lxdnode.drivers.storage.zfs.cli import dataset_of, destroy, zfs
 from lxdnode.drivers.storage.zfs.datasets import DESCRIPTION, Datasets
+from lxdnode.drivers.storage.zfs.ownership import MARK, MARKED
 
 logger = structlog.get_logger(__name__)
 _UUID = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
@@ -24,6 +25,8 @@ _CLONE_ORIGIN = re.compile(
 """Matches the snapshots that LXD keeps only for their clones."""
 _VOLUME = re.compile(r"(?:containers|custom|images)(?:/[^/@]+)?")
 _DELETED = re.compile(rf"deleted/(?:(?:containers|custom)/{_UUID}|images/[0-9a-f]{{64}})")
+_ADOPTED = re.compile(r"(?:containers|custom|snapshots|custom-snapshots)/[^/]+|images/(?:[0-9a-f]{64}|\.)[^/]*")
+"""Matches the names that LXD or this driver gives to volumes."""
 _UNUSED_PARENTS = ("buckets", "virtual-machines")
 _DELETED_PARENTS = {"deleted", *(f"deleted/{name}" for name in ("containers", "custom", "images", *_UNUSED_PARENTS))}
 
@@ -36,13 +39,23 @@ async def check(datasets: Datasets) -> None:
             raise unsupported(datasets.path(name))
 
 
+async def mark_volumes(datasets: Datasets) -> None:
+    """Mark the volumes of a pool that has no marks as ours. Only their names can tell them from other datasets."""
+    names = [name for name, _kind in await _list(datasets, "filesystem", "type")]
+    if paths := [datasets.path(name) for name in names if _ADOPTED.fullmatch(name) or _DELETED.fullmatch(name)]:
+        await zfs("set", MARK, *paths)
+
+
 async def convert(datasets: Datasets, describe: DescribeLxdSnapshot) -> None:
     """Convert an unmounted pool. One that already has this driver's layout is not changed."""
+    own = {*await datasets.all(), "containers", "custom", "images"}
     # Volumes that were last used by LXD 4 have a path as their mount point, where ZFS would mount them at boot.
-    listing = await _list(datasets, "filesystem", "mountpoint")
+    listing = [(name, point) for name, point in await _list(datasets, "filesystem", "mountpoint") if name in own]
     if paths := [datasets.path(name) for name, point in listing if _VOLUME.fullmatch(name) and point != "legacy"]:
         await zfs("set", "mountpoint=legacy", *paths)
     for name, created, clones in await _list(datasets, "snapshot", "creation,clones"):
+        if dataset_of(name) not in own:
+            continue
         if match := _SNAPSHOT.fullmatch(name):
             parent, volume, snapshot = match.groups()
             target, options = datasets.path(f"snapshots/{volume}:{snapshot}"), []
@@ -51,7 +64,7 @@ async def convert(datasets: Datasets, describe: DescribeLxdSnapshot) -> None:
                 target = datasets.path(str(clone.path))
                 options = ["-o", f"{DESCRIPTION}={encode_description(description)}"]
             if target not in clones.split(","):
-                await zfs("clone", *options, datasets.path(name), target)
+                await zfs("clone", *MARKED, *options, datasets.path(name), target)
         if match or _CLONE_ORIGIN.fullmatch(name):
             await _release(datasets, datasets.path(name))
     try:
@@ -63,6 +76,7 @@ async def convert(datasets: Datasets, describe: DescribeLxdSnapshot) -> None:
 async def _release(datasets: Datasets, snapshot: str) -> None:
     """Let a snapshot be destroyed with its last clone. It gets a unique name, because a promotion moves it."""
     renamed = f"{snapshot.partition('@')[0]}@{uuid.uuid4().hex}"
+    await zfs("set", MARK, snapshot)
     await zfs("rename", snapshot, renamed)
     await datasets.release_snapshots([renamed])
 

@@ -83,8 +83,8 @@ async def read(path: str) -> Quota:
 
 
 async def read_all(base: str) -> dict[str, Quota]:
-    """Return the `Quota` of each dataset under `base` that has one."""
-    listing = await zfs("list", "-H", "-r", "-t", "filesystem", "-o", f"name,{PROPERTY}", base)
+    """Return the `Quota` of each dataset under `base` that has its own. A volume's foreign children inherit one."""
+    listing = await zfs("get", "-Hr", "-t", "filesystem", "-s", "local", "-o", "name,value", PROPERTY, base)
     return {path: quota for path, text in listing if (quota := decode(text))}
 
 

@@ -2,7 +2,7 @@
 
 A copy is a ZFS snapshot named `replica-SET.NAME`. A captured one is on the volume's dataset. A received one has a
 dataset of its own, which is a clone of its parent, so that any copy can be kept or deleted independently. Snapshots are
-found by their name alone, because deleting a dataset moves them to its clones.
+found by their own name, whatever their dataset, because deleting a dataset moves them to its clones.
 """
 
 import re
@@ -21,9 +21,10 @@ from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.replicas import Captured, Replicas
 from lxdnode.drivers.storage.zfs import quotas, streams
 from lxdnode.drivers.storage.zfs.cli import NONE, dataset_of, exists, get, send_command, sync, zfs
-from lxdnode.drivers.storage.zfs.datasets import REPLICA_SNAPSHOT
 from lxdnode.drivers.storage.zfs.driver import Zfs, dataset_name
+from lxdnode.drivers.storage.zfs.ownership import MARK, MARKED
 
+_SNAPSHOT = re.compile(r".*@replica-([\w-]+)\.([\w-]+)")
 _DATASET = re.compile(r"images/\.replica-([\w-]+)\.([\w-]+)")
 _COMPLETE, _INCREMENTAL = b"c", b"i"
 """The first byte of a stream."""
@@ -40,8 +41,7 @@ class ZfsReplicas(Replicas):
 
     async def _snapshots(self) -> dict[tuple[str, str], str]:
         """Return the full name of each copy's snapshot by (set, name), except those that await their last clone."""
-        listing = await zfs("list", "-H", "-r", "-t", "snapshot", "-o", "name,defer_destroy", self._datasets.base)
-        matches = (REPLICA_SNAPSHOT.fullmatch(name) for name, is_deferred in listing if is_deferred == "off")
+        matches = map(_SNAPSHOT.fullmatch, await self._datasets.snapshots())
         return {(match[1], match[2]): match[0] for match in matches if match}
 
     async def _find(self, set_name: str, name: str) -> str | None:
@@ -67,7 +67,7 @@ class ZfsReplicas(Replicas):
 
     async def capture(self, set_name: str, name: str, volume: Volume) -> None:
         snapshot = self._captured(set_name, name, volume)
-        await zfs("snapshot", snapshot)
+        await zfs("snapshot", *MARKED, snapshot)
         self._known[set_name, name] = snapshot
 
     def _captured(self, set_name: str, name: str, volume: Volume) -> str:
@@ -128,10 +128,11 @@ class ZfsReplicas(Replicas):
         first = await anext(chunks, b"")
         options = ("-o", f"origin={await self._snapshot(set_name, parent)}") if first[:1] == _INCREMENTAL else ()
         snapshot = f"{self._datasets.path(dataset_name(_holder(set_name, name)))}@replica-{set_name}.{name}"
-        argv = ("zfs", "receive", "-u", *options, snapshot)
+        argv = ("zfs", "receive", "-u", *MARKED, *options, snapshot)
         async with command.running(*argv, name=f"receiving {snapshot}", stdin=subprocess.PIPE) as process:
             quota = await streams.feed(process, first[1:], chunks)
-        await zfs("set", quota.assignment, dataset_of(snapshot))
+        # `zfs receive` has marked only the dataset. The snapshot needs no quota, but one command is faster than two.
+        await zfs("set", MARK, quota.assignment, dataset_of(snapshot), snapshot)
         self._known[set_name, name] = snapshot
 
     async def mark_received(self, set_name: str, name: str) -> None:
@@ -139,7 +140,7 @@ class ZfsReplicas(Replicas):
             snapshot = await self._snapshot(set_name, name)
             quota = (await quotas.read(snapshot)).for_copy()
             holder = self._datasets.path(dataset_name(_holder(set_name, name)))
-            await zfs("clone", "-o", quota.assignment, snapshot, holder)
+            await zfs("clone", *MARKED, "-o", quota.assignment, snapshot, holder)
 
     async def rename(self, set_name: str, new: str) -> None:
         for (own, name), snapshot in (await self._snapshots()).items():
@@ -153,7 +154,7 @@ class ZfsReplicas(Replicas):
         datasets = self._datasets
         snapshot = await self._snapshot(set_name, name)
         quota = replace((await quotas.read(snapshot)).for_copy(), accepts_any=accepts_any_size)
-        await zfs("clone", "-o", quota.assignment, snapshot, datasets.path(dataset_name(volume)))
+        await zfs("clone", *MARKED, "-o", quota.assignment, snapshot, datasets.path(dataset_name(volume)))
         if not volume.kind.is_snapshot:  # Otherwise the replicated data would not count towards its quota.
             await datasets.promote(dataset_name(volume), lambda path: bool(_DATASET.search(path)))
         await self._pool.activate(volume)
@@ -161,7 +162,8 @@ class ZfsReplicas(Replicas):
     @asynccontextmanager
     async def opened(self, set_name: str, name: str) -> AsyncIterator[Path]:
         clone = _holder(set_name, uuid.uuid4().hex)
-        await zfs("clone", await self._snapshot(set_name, name), self._datasets.path(dataset_name(clone)))
+        snapshot = await self._snapshot(set_name, name)
+        await zfs("clone", *MARKED, snapshot, self._datasets.path(dataset_name(clone)))
         try:
             await self._pool.activate(clone)
             async with self._pool.mounted(clone) as path:

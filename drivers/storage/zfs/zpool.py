@@ -16,7 +16,7 @@ from lxdnode.drivers.storage import backing_device
 from lxdnode.drivers.storage.base import DIRECTORIES, loop_file_path
 from lxdnode.drivers.storage.base_recoverable import host_mounts, require_owner_inactive
 from lxdnode.drivers.storage.keys import PREALLOCATE
-from lxdnode.drivers.storage.zfs.cli import BUSY, NONE, destroy, exists, get, zfs
+from lxdnode.drivers.storage.zfs.cli import BUSY, NONE, destroy, exists, get, is_empty, zfs
 from lxdnode.drivers.storage.zfs.datasets import Datasets
 
 _OWNER_PROPERTY = "lxd-node:pool"
@@ -69,7 +69,7 @@ class ZfsBacking:
 
     async def create_type_datasets(self) -> None:
         """Create the missing parent dataset of each volume type. A crash may have left some out, and LXD lacks some."""
-        existing = await Datasets(self.dataset).all()
+        existing = await Datasets(self.dataset).children()
         for directory, _mode in DIRECTORIES.values():
             if directory not in existing:
                 await zfs("create", "-p", f"{self.dataset}/{directory}")
@@ -112,7 +112,7 @@ class ZfsBacking:
             options = [arg for option in (*args, f"{_CREATED_PROPERTY}=dataset") for arg in ("-o", option)]
             await zfs("create", "-p", *options, self.dataset)
             return
-        if len(await zfs("list", "-H", "-r", "-t", "all", "-o", "name", self.dataset)) > 1:
+        if not await is_empty(self.dataset):
             raise DriverError(
                 "Provided ZFS pool (or dataset) isn't empty: a new storage pool needs one without child datasets. "
                 "To use the volumes in it, set source.recover=true"
@@ -165,7 +165,7 @@ class ZfsBacking:
     async def require_unused(self) -> None:
         """Raise `DriverError` unless the root dataset holds a storage pool that nothing on this host has mounted."""
         datasets = Datasets(self.dataset)
-        if not {"containers", "images"} <= set(await datasets.all()):
+        if not {"containers", "images"} <= set(await datasets.children()):
             raise DriverError(
                 f'Cannot recover the pool: the ZFS dataset "{self.dataset}" is not a storage pool. Set source to the '
                 'parent of the dataset "containers"'
@@ -173,11 +173,18 @@ class ZfsBacking:
         [owner] = await get(self.dataset, _OWNER_PROPERTY)
         await require_owner_inactive("zfs", lambda state, pool: f"{state}/{pool}" == owner)
         for (point, source), pid in (await host_mounts()).items():
-            if datasets.is_volume(str(source)):
+            if datasets.kind_of(str(source)):
                 raise DriverError(
                     f"Cannot recover the pool: {source} is in use, mounted at {point} (process {pid}). Stop the "
                     "server and the instances that use it, and unmount it"
                 )
+
+    async def has_marks(self) -> bool:
+        """Return whether a server of ours has claimed this very dataset, and has therefore marked its volumes.
+
+        That is not so for a pool of LXD, or for the copy of a pool that `zfs receive` has created.
+        """
+        return await zfs("get", "-H", "-o", "source", _OWNER_PROPERTY, self.dataset) == [["local"]]
 
     async def take_over(self) -> None:
         """Claim the root dataset of an existing pool, whoever has claimed it before."""
@@ -190,29 +197,25 @@ class ZfsBacking:
     async def release(self) -> None:
         """Delete all volumes, and the zpool, dataset and loop file if they were created for the pool.
 
+        In a zpool that was not created for the pool, what others have added remains, with the datasets above it.
+
         Raises:
-            DriverError: That would destroy foreign datasets or clones.
+            DriverError: That would affect the datasets, holds or clones of others.
         """
         if await self.is_claimed():
             [created] = await get(self.dataset, _CREATED_PROPERTY)
             datasets = Datasets(self.dataset)
-            await datasets.require_no_foreign(include_datasets=created != NONE)
             if created == "zpool":
+                await datasets.require_no_foreign()
                 await retry_while_busy(lambda: run("zpool", "destroy", self.dataset), BUSY)
             else:
-                await self._empty(datasets)
-                if created == "dataset":
+                await datasets.delete_all()
+                if created == "dataset" and await is_empty(self.dataset):
                     await destroy(self.dataset)
                 else:
+                    await zfs("inherit", _CREATED_PROPERTY, self.dataset)
                     await zfs("inherit", _OWNER_PROPERTY, self.dataset)
         self._remove_file()
-
-    async def _empty(self, datasets: Datasets) -> None:
-        """Delete the pool's datasets one by one. A recursive destroy would include foreign clones created meanwhile."""
-        directories = [directory for directory, _mode in DIRECTORIES.values()]
-        volumes = [name for name in await datasets.all() if name.partition("/")[0] in directories]
-        for name in sorted(volumes, key=lambda name: name in directories):
-            await datasets.delete(name)
 
     async def grow(self) -> None:
         """Grow a loop-backed zpool to the configured size."""

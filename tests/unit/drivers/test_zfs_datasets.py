@@ -28,11 +28,11 @@ if verb in ("create", "set"):
 elif verb == "destroy":
     shutil.rmtree(path)
 elif verb == "inherit":
-    (path / words[0]).unlink()
-elif verb == "list" and "snapshot" in words:
-    pass  # Here are none.
-elif verb == "list" and "-r" in words:
-    print(*(below.relative_to("{top}") for below in (path, *path.rglob("*")) if below.is_dir()), sep="\\n")
+    (path / words[0]).unlink(missing_ok=True)
+elif verb == "get" or "-r" in words or "-d" in words:
+    below = path.glob("*") if "-d" in words else path.rglob("*")
+    for dataset in filter(Path.is_dir, (path, *below)):
+        print(dataset.relative_to("{top}"), *(["lxd-node:owned", "-", "-"] if verb == "get" else []), sep="\\t")
 elif verb == "list":
     above = [path, *path.parents]
     found = ([one / name for one in above if (one / name).is_file()] for name in options[0].split(","))
