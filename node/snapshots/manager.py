@@ -185,6 +185,8 @@ class Snapshots:
         async with self._instances.queued(instance, Action.DELETE_SNAPSHOT if expired_by is None else Action.SCHEDULED):
             self._instances.check_not_pinned(instance)
             owner, id = self._get_instance(instance), self._find(instance, name)
+            if expired_by is None:
+                await self._volumes.check_delete(owner.pool, owner.qualified_name, name)
             await self._node.store.transact(
                 partial(mark_deleting, id=id),
                 requestor=requestor,

@@ -84,6 +84,10 @@ class SnapshotVolumes:
         volume = Volume(Kind.CONTAINER, instance, config)
         await self._pools.driver(pool).restore_volume(_volume(instance, name), volume)
 
+    async def check_delete(self, pool: str, instance: str, name: str) -> None:
+        """Raise DriverError if another program still needs an instance snapshot's volume."""
+        await self._pools.driver(pool).check_delete([_volume(instance, name)])
+
     async def delete(self, pool: str, instance: str, name: str) -> None:
         """Delete an instance snapshot's volume, if it exists."""
         await self._pools.driver(pool).delete_volume(_volume(instance, name))

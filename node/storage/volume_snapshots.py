@@ -190,7 +190,8 @@ class VolumeSnapshots:
                 )
             snapshots_db.update(tx, id, [snapshot], phase="deleting")
 
-        async with self.locked(id, Action.DELETE_SNAPSHOT, consistent=False) as (_driver, volume):
+        async with self.locked(id, Action.DELETE_SNAPSHOT, consistent=False) as (driver, volume):
+            await driver.check_delete([to_driver_snapshot(snapshots_db.find(self._node.store.view(), id, name)[0])])
             await self._transact(requestor, f"delete snapshot of volume {volume.name}/{name}", mark_deleting)
             await self.delete_incomplete(id)
 

@@ -347,6 +347,12 @@ class Volumes:
                 volumes_db.mark_deleting(tx, pool_record, id, despite_profiles)
                 return pool_record[0], volumes_db.get(tx, pool_record[0], id)
 
+            def destroyed(tx: Tx) -> list[HostVolume]:
+                own, *snapshots = volumes_db.with_snapshots(tx, id, mark_deleting(tx)[1])
+                return [] if trash.keeping(tx, id) else [*snapshots, own]
+
+            if record.kind == "custom":
+                await self._pools.driver(pool).check_delete(await self._node.store.evaluate(destroyed))
             pool_id, volume = await self._transact(requestor, request, mark_deleting)
             await self._remove(pool_id, pool, id, volume, requestor)
 

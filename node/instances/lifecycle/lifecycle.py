@@ -53,6 +53,7 @@ from lxdnode.node.members.db import check_not_evacuated
 from lxdnode.node.networks.manager import Networks
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.operations.turns import waiting_for_guest
+from lxdnode.node.projects import trash
 from lxdnode.node.records.instance_keys import START_PROTECTION
 from lxdnode.node.records.instances import (
     FROZEN,
@@ -262,7 +263,10 @@ class Lifecycle:
             db.mark_deleting(tx, id)
 
         request = f"delete instance {self._reports.name(id)}"
-        mark_deleting(Tx(self._node.log.state))  # Dry run, to fail before MAAS releases the addresses.
+        preview = Tx(self._node.log.state)
+        mark_deleting(preview)  # Dry run, to fail before MAAS releases the addresses.
+        if not trash.keeping(preview, id):
+            await self.root_volumes.check_delete(id, self._get(id).record)
         async with self._maas.changing(self._get(id), None):
             await self._node.store.transact(mark_deleting, requestor=requestor, request=request, waits=True)
         await self.root_volumes.remove_all(id, self._get(id).record)
@@ -725,6 +729,8 @@ class Lifecycle:
             self.check_not_pinned(id)
         if self._get(id).record.phase == "moving":
             raise instance_busy("move")
+        if action is Action.START and self._get(id).record.phase == "deleting":
+            raise instance_busy("delete")  # The next daemon process would delete what the instance writes.
         if action not in (Action.START, Action.STOP):
             self.check_not_failing_over(id)
 

@@ -35,6 +35,7 @@ from lxdnode.node.projects import restrictions, trash
 from lxdnode.node.records.instances import BACKUPS, INSTANCES, SNAPSHOTS, Expanded, Instance, Snapshot, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import validate_volume
+from lxdnode.node.storage.instance_snapshots import instance_volumes
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.transfer import TarballSource
 
@@ -259,6 +260,11 @@ class RootVolumes:
             await trio.to_thread.run_sync(self._runner.remove_runtime_files, instance.qualified_name)
         else:
             await self.remove(instance, snapshots)
+
+    async def check_delete(self, id: str, instance: Instance) -> None:
+        """Raise DriverError if another program still needs the volume of an instance or of one of its snapshots."""
+        volumes = instance_volumes(instance.qualified_name, self.snapshot_names(id))
+        await self._storage.driver(instance.pool).check_delete(volumes)
 
     async def remove_all(self, id: str, instance: Instance) -> None:
         """Delete an instance's local data, including all snapshots and backups. A trash entry gets the volumes."""

@@ -251,6 +251,39 @@ def test_refused_restore_leaves_volumes_usable_and_is_not_retried(pool: Daemon, 
     pool.delete(volume)
 
 
+def test_deletion_that_a_hold_prevents_changes_nothing(pool: Daemon, fingerprint: str) -> None:
+    volume = f"{POOLS}/tank/volumes/custom/data"
+    create(pool, "tank", "c1", fingerprint)
+    pool.post(f"{POOLS}/tank/volumes/custom", {"name": "data"})
+    for url in (C1, volume):
+        pool.post(f"{url}/snapshots", {"name": "s1"})
+    run("zfs", "snapshot", "-r", f"{NAME}@daily")
+    run("zfs", "hold", "-r", "backup", f"{NAME}@daily")
+    try:
+        for url in (C1, volume):
+            for deleted in (url, f"{url}/snapshots/s1"):
+                with pytest.raises(ApiError, match=r"hold on .*@daily"):
+                    pool.delete(deleted)
+    finally:
+        run("zfs", "release", "-r", "backup", f"{NAME}@daily")
+    write(pool, "new")
+    pool.terminate()
+    pool.start().wait_ready()
+    assert read(pool) == "new"
+    for url in (C1, volume):
+        assert pool.get(f"{url}/snapshots") == [f"{url}/snapshots/s1"]
+    pool.delete(volume)
+
+
+def test_instance_whose_deletion_has_failed_does_not_start(pool: Daemon, fingerprint: str) -> None:
+    """The next daemon process completes the deletion, and would delete what the instance has written."""
+    create(pool, "tank", "c1", fingerprint)
+    with (pool.mounted / "storage-pools/tank/containers/c1/busy").open("w"), pytest.raises(ApiError, match="busy"):
+        pool.delete(C1)
+    with pytest.raises(ApiError, match='running a "delete" operation'):
+        start(pool)
+
+
 @pytest.fixture(scope="module")
 def cluster(directory: Path) -> Iterator[Cluster]:
     """Two members. A third would take minutes in the lab."""
