@@ -195,9 +195,15 @@ def _render(request: ApiRequest, view: View, id: str, record: Record, target: in
         name=record.name,
         driver=record.driver,
         used_by=request.caller.visible_urls(_used_by(view, id, record, target)),
-        status=per_member_db.status(record),
+        status=_status(record, target or request.node.member),
         locations=per_member_db.locations(record, view),
     )
+
+
+def _status(record: Record, member: int) -> str:
+    """Return a storage pool's status. As in LXD, it is `Unavailable` on a member that has failed to mount the pool."""
+    status = per_member_db.status(record)
+    return "Unavailable" if status == "Created" and record.member_state(member).reason else status
 
 
 def _used_by(view: View, id: str, record: Record, target: int | None) -> list[str]:

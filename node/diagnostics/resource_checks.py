@@ -66,7 +66,10 @@ async def check_pools(context: Context) -> list[Finding]:
                 failure = failure or "it is not mounted"
         if failure:
             message = f'Storage pool "{pool.name}" is unavailable: {failure}'
-            remedy = "Repair the pool's source and restart lxd-node. Delete the pool only if its data is not needed"
+            step = "Repair the pool's source and restart lxd-node"
+            if failure == state.reason:
+                step = "Fix that cause, and lxd-node tries again within a minute"
+            remedy = f"{step}. Delete the pool only if its data is not needed"
             findings.append(Finding(FindingType.POOL_UNAVAILABLE, "high", message, remedy, pool.name, url))
     return findings
 

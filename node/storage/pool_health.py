@@ -43,6 +43,8 @@ class PoolHealth:
                 continue
             if (failure := await self._failure_of_mounted(pool)) is None:
                 failure = f'Storage pool "{pool.name}" is not mounted'
+                if reason := pool.member_state(node.member).reason:
+                    failure += f": {reason}"
                 if is_booting:
                     awaited.add(pool.name)
             if failure:

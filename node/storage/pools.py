@@ -4,7 +4,7 @@ Also maintains the symlinks from the state directory to instance volumes, and ha
 that all kinds of volumes share.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -132,6 +132,17 @@ class Pools(ResourceReconciler[Pool]):
         view = self._node.store.view()
         for id in (id for id, pool in view.all(POOLS) if (pool.name, pool.phase) == (record.name, record.phase)):
             await driver.delete_volumes(list(trash.volumes_in_pool(view, id, self._node.member)))
+
+    async def retry_mounts(self, names: Collection[str]) -> None:
+        """Try to mount those of the named pools that have failed to mount, without waiting for the next retry.
+
+        Their key may have just been loaded, or their disk attached. Failures are left for `driver` to report.
+        """
+        for id, record in list(self._node.store.view().all(POOLS)):
+            if record.name in names and record.member_state(self._node.member).reason:
+                with suppress(DriverError, NodeError, OSError):
+                    if not self.driver_of(record).is_mounted:
+                        await self.reconcile(id)
 
     def mount_lock(self, name: str) -> AbstractAsyncContextManager[None]:
         """Prevent a pool from being mounted or unmounted during the block.

@@ -70,6 +70,8 @@ class Zfs(RecoverableDriver):
         own = Zfs(self._state, self.pool, without_empty({**self.config, **await self._backing.find_existing()}))
         if not (self.is_mounted and await own._backing.is_claimed()):  # Otherwise an interrupted attempt mounted it.
             await own._backing.require_unused()
+            if message := await own._backing.describe_lock():
+                raise DriverError(message)
             await lxd_layout.check(own.datasets)
             if not await own._backing.has_marks():
                 await lxd_layout.mark_volumes(own.datasets)
@@ -129,6 +131,9 @@ class Zfs(RecoverableDriver):
                 f'The ZFS dataset "{self._backing.dataset}" of storage pool "{self.pool}" does not exist, or another '
                 "pool has taken it over"
             )
+        if message := await self._backing.describe_lock():
+            await self._unmount_all()  # A pool that is not mounted is not used, and its mount is retried.
+            raise DriverError(message)
         await self._backing.create_type_datasets()
 
     async def _detach(self) -> None:

@@ -58,6 +58,13 @@ class ZfsBacking:
         """Return whether the root dataset exists and is marked as this pool's."""
         return await exists(self.dataset) and (await get(self.dataset, _OWNER_PROPERTY))[0] == self._owner
 
+    async def describe_lock(self) -> str:
+        """Say how to unlock the root dataset if it is encrypted and its key is not loaded. Otherwise return ""."""
+        status, root = await get(self.dataset, "keystatus", "encryptionroot")
+        if status != "unavailable":
+            return ""
+        return f'The ZFS dataset {self.dataset} is locked, because its key is not loaded. Run "zfs load-key {root}"'
+
     async def claim(self) -> dict[str, str]:
         """Create or adopt the root dataset, and return the configuration keys that locate it."""
         size = ""

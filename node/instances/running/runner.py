@@ -41,6 +41,7 @@ from lxdnode.node.instances.driver.interface import (
     StartSpec,
 )
 from lxdnode.node.instances.driver.run_state import Event, Phase
+from lxdnode.node.instances.failover_policy import pools_of
 from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.logs import LogBudget
 from lxdnode.node.instances.running.address_conflicts import AddressGuard
@@ -383,6 +384,7 @@ class Runner:
     async def _prepare_host(self, instance: Expanded) -> None:
         """Prepare the host for an instance start. None of this needs a rollback if the start fails."""
         self._maas.schedule_sync(instance)  # Do not wait for MAAS: it may be running in one of the instances.
+        await self._storage.retry_mounts(pools_of(instance))
         await self._storage.prepare_start(instance)
         await self._networks.prepare_nics(instance)
         await trio.to_thread.run_sync(self.paths(instance.qualified_name).create_directories)

@@ -22,7 +22,7 @@ from tests.harness.pools import (
 )
 from tests.harness.requirements import require_zfs
 from tests.harness.servers import BRIDGE, POOL, PREFIX, PROFILE
-from tests.harness.zfs import MIB, assert_room, fill, run
+from tests.harness.zfs import MIB, assert_room, fill, run, zpool
 
 pytestmark = pytest.mark.lab
 
@@ -282,6 +282,34 @@ def test_instance_whose_deletion_has_failed_does_not_start(pool: Daemon, fingerp
         pool.delete(C1)
     with pytest.raises(ApiError, match='running a "delete" operation'):
         start(pool)
+
+
+def test_locked_pool_is_reported_and_works_once_its_key_is_loaded(
+    server: Daemon, fingerprint: str, tmp_path: Path
+) -> None:
+    require_zfs()
+    with zpool(tmp_path, NAME, key=True), temporary_pool(server, "tank", "zfs", {"source": f"{NAME}/pool"}):
+        create(server, "tank", "c1", fingerprint)
+        server.post(f"{POOLS}/tank/volumes/custom", {"name": "data"})
+        note = "storage-pools/tank/custom/default_data/note"
+        (server.mounted / note).write_text("kept")
+        assert server.process is not None
+        for dataset in ("containers/c1", "custom/default_data"):  # As after a reboot.
+            run("nsenter", "--target", str(server.process.pid), "--mount", "umount", f"{NAME}/pool/{dataset}")
+        server.terminate()
+        run("zfs", "unload-key", NAME)
+        server.start().wait_ready()
+        locked = f'is locked.*"zfs load-key {NAME}"'
+        within(30, "the status", lambda: server.get(f"{POOLS}/tank")["status"] == "Unavailable")
+        with pytest.raises(ApiError, match=locked):
+            start(server)
+        assert f"zfs load-key {NAME}" in " ".join(server.doctor().split())
+
+        run("zfs", "load-key", NAME)
+        start(server)
+        assert (server.mounted / note).read_text() == "kept"
+        assert server.get(f"{POOLS}/tank")["status"] == "Created"
+        server.delete(f"{POOLS}/tank/volumes/custom/data")
 
 
 @pytest.fixture(scope="module")
