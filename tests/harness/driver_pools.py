@@ -74,13 +74,17 @@ async def nearly_full(pool: Driver, room: int) -> AsyncIterator[None]:
     # A file system on a thin volume learns too late that its pool is full, so that pool is filled by its numbers.
     is_thin = pool.name == "lvm"
     most = usage.total - usage.used - room if is_thin else 2 * usage.total
+    reserve = file.with_name("reserve")  # A full ZFS pool can still delete a file, but cannot truncate it.
+    if not is_thin:
+        reserve.write_bytes(os.urandom(room))
+        await fsutil.sync(file.parent)
     block = os.urandom(MIB)
     with file.open("wb", buffering=0) as stream, suppress(OSError):
         for _number in range(most // MIB):
             stream.write(block)
     await fsutil.sync(file.parent)
     if not is_thin:
-        os.truncate(file, file.stat().st_size - room)
+        reserve.unlink()
         await fsutil.sync(file.parent)
     try:
         yield
