@@ -102,6 +102,13 @@ async def test_stage_that_was_snapshotted_is_not_taken_for_unchanged(pool: Zfs) 
     assert files(pool) == ["refreshed"]
 
 
+async def test_copy_is_kept_if_an_interrupted_swap_has_deleted_the_volume(pool: Zfs) -> None:
+    await pool.release(C1)
+    run("zfs", "rename", DATASET, DATASET.replace("/c1", "/.c1.fresh"))
+    await pool.rename_volume(C1, C2.name)
+    assert (pool.path(C2) / "after").exists()
+
+
 async def test_snapshot_with_additions_is_not_deleted_by_a_restore(pool: Zfs) -> None:
     await pool.copy_volume(C1, STAGE)
     await pool.check_restore(SNAPSHOT, C1, 0, [STAGE])

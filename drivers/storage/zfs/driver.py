@@ -215,6 +215,13 @@ class Zfs(RecoverableDriver):
     async def _rename(self, volume: Volume, renamed: Volume) -> None:
         await self.datasets.rename(dataset_name(volume), dataset_name(renamed))
 
+    async def _revert_swap(self, volume: Volume, listed: Collection[Volume]) -> list[Volume]:
+        """Finish an interrupted swap instead if it has deleted the volume, because the copy is then all there is."""
+        if volume in listed:
+            return await super()._revert_swap(volume, listed)
+        await finish_replacements(self.datasets, only=dataset_name(volume))
+        return []
+
     async def check_restore(
         self, snapshot: Volume, volume: Volume, size: int, deleted: Collection[Volume], *, keeps_old: bool = False
     ) -> None:
