@@ -80,6 +80,8 @@ async def test_volume_with_a_dependent_foreign_snapshot_is_not_deleted_or_replac
         (path / "note").write_text("kept")
         lvcreate("nightly", "--snapshot", "--size", "8M", *copy_tags("containers_c1"), f"{GROUP}/containers_c1")
         with pytest.raises(RestoreRefused, match="nightly"):
+            await pool.check_restore(SNAPSHOT, C1, 0, [])
+        with pytest.raises(RestoreRefused, match="nightly"):
             await pool.restore_volume(SNAPSHOT, C1)
         with pytest.raises(DriverError, match="nightly"):
             await pool.set_quota(C1, 24 << 20)
@@ -87,6 +89,16 @@ async def test_volume_with_a_dependent_foreign_snapshot_is_not_deleted_or_replac
             await pool.delete_volume(C1)
         assert (path / "note").read_text() == "kept"
     assert report("lv_name") == ["containers_c1", "nightly"]
+
+
+async def test_restore_is_refused_in_advance_if_the_group_has_no_room_for_the_copy(tmp_path: Path) -> None:
+    async with lvm_pool(tmp_path, SHARED | PLAIN) as pool:
+        await pool.create_volume(C1)
+        await pool.copy_volume(C1, SNAPSHOT)
+        await pool.check_restore(SNAPSHOT, C1, 0, [])
+        lvcreate("rest", "--extents", "100%FREE", GROUP)
+        with pytest.raises(RestoreRefused, match="vgextend"):
+            await pool.check_restore(SNAPSHOT, C1, 0, [])
 
 
 async def test_existing_thin_pool_is_used_but_never_deleted(tmp_path: Path) -> None:

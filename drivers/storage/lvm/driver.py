@@ -8,8 +8,8 @@ from typing import ClassVar
 
 import trio
 
-from lxdnode.drivers.config import is_false, parse_size, without_empty
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.config import format_size, is_false, parse_size, without_empty
+from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import filesystems, read_only_mount
 from lxdnode.drivers.storage.base import Capabilities, Resources, Volume
@@ -230,6 +230,24 @@ class Lvm(BlockDriver, RecoverableDriver):
             if trio.current_time() > deadline:
                 raise DriverError(f"{device} is in use. Stop whatever uses it first")
             await trio.sleep(0.1)
+
+    async def check_restore(
+        self, snapshot: Volume, volume: Volume, size: int, deleted: Collection[Volume], *, keeps_old: bool = False
+    ) -> None:
+        try:
+            await self.check_delete([volume, *deleted])
+        except DriverError as error:
+            raise RestoreRefused(str(error)) from error
+        if self._thin_pool:
+            return
+        needed = size or await self._size(snapshot)
+        space = await self.resources()
+        if needed > space.total - space.used:
+            raise RestoreRefused(
+                f"Cannot replace the files of {volume}: they are kept until a copy of {format_size(needed)} is "
+                f'complete, and storage pool "{self.pool}" has {format_size(space.total - space.used)} free. '
+                'Delete volumes or snapshots, or extend its volume group ("vgextend")'
+            )
 
     @asynccontextmanager
     async def _replacing(self, volume: Volume, source: Volume) -> AsyncIterator[Volume]:
