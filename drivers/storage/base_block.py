@@ -178,6 +178,8 @@ class BlockDriver(MountingDriver):
             elif source.kind.is_snapshot:
                 await self._copy_files(source, draft, self, None)
             else:  # A shrink must also keep what a copy of the files would lose, such as their immutable flags.
+                await self._expose(source)  # Replay its journal, or the copy would miss blocks that only that lists.
+                await self._unexpose(source)
                 await self._create_device(draft, old, kind)
                 await self.configure_volume(draft)
                 await filesystems.copy_blocks(await self._open(source), await self._open(draft))

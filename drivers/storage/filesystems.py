@@ -6,6 +6,7 @@ Their contents were written only through the kernel, so the file system tools ca
 
 import errno
 import os
+import subprocess
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -13,7 +14,7 @@ from pathlib import Path
 
 import trio
 
-from lxdnode.drivers.command import run
+from lxdnode.drivers.command import run, running
 from lxdnode.drivers.config import format_size
 from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.storage import backing_device, fsutil
@@ -143,8 +144,13 @@ def is_in_use(device: Path) -> bool:
 
 async def copy_blocks(source: Path, target: Path) -> None:
     """Copy the used blocks of an unmounted ext4 file system to a device of the same size."""
-    async with _checking_writes(target):
-        await run("e2image", "-r", "-a", source, target)
+    argv = ("e2image", "-r", "-a", source, target)
+    async with _checking_writes(target), running(*argv, name="e2image", stderr=subprocess.PIPE) as e2image:
+        assert e2image.stderr is not None
+        messages = b"".join([data async for data in e2image.stderr]).decode(errors="replace")
+        if await e2image.wait() or "error reading block" in messages:  # After that error, it still exits with 0.
+            last_line = messages.strip().rpartition("\n")[2]
+            raise DriverError(f"Failed to copy {source}: {last_line}")
 
 
 async def shrink(device: Path, size: int) -> None:

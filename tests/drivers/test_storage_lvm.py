@@ -13,12 +13,13 @@ from pathlib import Path
 import pytest
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import fsutil
+from lxdnode.drivers.storage import filesystems, fsutil
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.dir.driver import Dir
 from lxdnode.drivers.storage.lvm.backing import LvmBacking
 from lxdnode.drivers.storage.lvm.driver import Lvm
 from lxdnode.node.storage import transfer
+from tests.harness import driver_pools
 from tests.harness.block import loop_device
 from tests.harness.fs_compare import sample_acl
 from tests.harness.lvm import lvm_pool
@@ -113,6 +114,26 @@ async def test_copy_from_xfs_has_acls_but_not_their_aliases(limit: str, tmp_path
         target = await pool.create_volume(C2)
         await fsutil.copy_into_empty(source, target, limit=limit)
         assert contents(target) == contents(source)
+
+
+@pytest.mark.lab
+async def test_copy_of_blocks_fails_if_some_cannot_be_read(tmp_path: Path) -> None:
+    require_thin_pools()
+    files = tmp_path / "files"
+    files.mkdir()
+    (files / "data").write_bytes(os.urandom(48 << 20))
+    target = tmp_path / "target"
+    target.touch()
+    with loop_device(tmp_path, 64 << 20) as device:
+        run("mkfs.ext4", "-q", "-b", "4096", "-d", str(files), device)
+        table = f"0 65536 linear {device} 0\n65536 8 error\n65544 65528 linear {device} 65544\n"
+        driver_pools.run("dmsetup", "create", "--noudevsync", "lxdn-damaged", stdin=table.encode())
+        try:
+            run("dmsetup", "mknodes", "lxdn-damaged")
+            with pytest.raises(DriverError, match="error reading block"):
+                await filesystems.copy_blocks(Path("/dev/mapper/lxdn-damaged"), target)
+        finally:
+            run("dmsetup", "remove", "--noudevsync", "--retry", "lxdn-damaged")
 
 
 @pytest.mark.lab
