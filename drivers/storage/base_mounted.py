@@ -264,6 +264,7 @@ class MountingDriver(Driver):
                 if exists:
                     await self._require_idle(volume)  # Another host may have taken it over by now.
                     await self._rename(volume, old)
+                    await self._require_idle(old)  # Only now can no other host find it by its name.
                 await self._rename(fresh, volume)
             await self._discard([old])
 
@@ -275,7 +276,7 @@ class MountingDriver(Driver):
         """
         fresh, old = _swap_volumes(volume)
         leftovers = [leftover for leftover in (fresh, old) if leftover in listed]
-        if old in leftovers and volume not in listed:
+        if holder_of(volume, listed) == old:
             await self._rename(old, volume)
             leftovers.remove(old)
         return leftovers
@@ -389,6 +390,15 @@ class MountingDriver(Driver):
 def _swap_volumes(volume: Volume) -> tuple[Volume, Volume]:
     """Return the temporary volumes that hold the new and the old contents of a volume during a swap."""
     return Volume(volume.kind, f".{volume.name}.fresh", volume.config), Volume(volume.kind, f".{volume.name}.old")
+
+
+def holder_of(volume: Volume, listed: Collection[Volume]) -> Volume:
+    """Return the one among a pool's stored volumes that has the contents of `volume`.
+
+    That is `volume` itself, unless an interrupted swap has set it aside.
+    """
+    _fresh, old = _swap_volumes(volume)
+    return old if old in listed and volume not in listed else volume
 
 
 def _subject_of(volume: Volume) -> Volume:

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from lxdnode.drivers.command import running
 from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.storage.base import SCRATCH, Driver, Kind, Volume
 from lxdnode.drivers.storage.base_recoverable import encode_description
@@ -282,6 +283,32 @@ async def test_lock_of_image_in_use_is_not_taken_over(images: RbdImages, tmp_pat
             await devices._lock("a", "10.0.0.2:0/2")
 
 
+async def test_mirror_daemon_does_not_count_as_a_user(images: RbdImages, tmp_path: Path) -> None:
+    await images.create("a", MIB)
+    devices = RbdDevices(ACCESS, tmp_path)
+    command = ["/usr/bin/python3", "-u", "-c", _MIRROR_DAEMON]  # Only Debian's Python has Ceph's modules.
+    async with running(*command, name="mirror", stdin=subprocess.PIPE, stdout=subprocess.PIPE) as client:
+        assert client.stdin and client.stdout
+        assert await client.stdout.receive_some()
+        with pytest.raises(DriverError, match="is in use on the host"):
+            await devices.require_unused("a")
+        await client.stdin.send_all(b"\n")
+        assert await client.stdout.receive_some()
+        await devices.require_unused("a")
+        await client.stdin.send_all(b"\n")
+
+
+_MIRROR_DAEMON = """
+import rados, rbd
+with rados.Rados(conffile="") as cluster, cluster.open_ioctx("p1") as pool, rbd.Image(pool, "a"):
+    input("has opened the image\\n")
+    pool.write_full("rbd_mirroring", b"")
+    with pool.watch("rbd_mirroring", print):
+        input("watches the pool, as rbd-mirror does\\n")
+    pool.remove_object("rbd_mirroring")
+"""
+
+
 @contextmanager
 def watching(name: str) -> Iterator[str]:
     """Run a client that watches an image, as the kernel's would, and yield its address."""
@@ -375,10 +402,34 @@ async def test_other_member_recovers_volume_from_interrupted_restore(ceph: Ceph,
         assert "container_c1" not in ceph.run("rbd", "ls", "swap").split()
         second = find("ceph")(tmp_path / "second", "swap", first.config)
         await second.mount()
+        async with second.read_only(C1) as files:
+            assert (files / "note").read_text() == "later"
         await second.activate(C1)
         assert (second.path(C1) / "note").read_text() == "later"
         assert ceph.run("rbd", "ls", "swap").split() == ["container_c1", "lxd_swap", "snapshot_c1%2Fs1"]
         await second.unmount()
+
+
+async def test_restore_gives_way_to_a_member_that_mounts_the_volume_first(ceph: Ceph, tmp_path: Path) -> None:
+    async def rename(volume: Volume, renamed: Volume) -> None:
+        if volume == C1:
+            await second.activate(C1)
+        await original(volume, renamed)
+
+    async with ceph_pools(tmp_path / "first", {"volume.size": "16MiB"}, "race") as [first]:
+        assert isinstance(first, CephDriver)
+        note = await first.create_volume(C1) / "note"
+        await first.copy_volume(C1, SNAPSHOT)
+        note.write_text("later")
+        second = find("ceph")(tmp_path / "second", "race", first.config)
+        await second.mount()
+        original = first._rename
+        with pytest.MonkeyPatch.context() as patch, pytest.raises(DriverError, match="is in use on the host"):
+            patch.setattr(first, "_rename", rename)
+            await first.restore_volume(SNAPSHOT, C1)
+        await second.unmount()
+        await first.activate(C1)
+        assert note.read_text() == "later"
 
 
 async def test_foreign_snapshot_prevents_restore_and_survives_deletion(ceph: Ceph, tmp_path: Path) -> None:

@@ -23,6 +23,7 @@ from lxdnode.drivers.storage.ceph.cli import CLIENT_TIMEOUT, NO_IMAGE, CephCli
 
 _SYS_RBD = Path("/sys/bus/rbd/devices")
 _BUSY = re.compile(r"Device or resource busy")
+_WATCHER = re.compile(r"^watcher=(\S+)", re.MULTILINE)
 _TAKEN = "already held"
 _MAX_LINK_NAME = 255
 _OWN_CLIENT = "noshare"
@@ -119,9 +120,21 @@ class RbdDevices:
             await trio.sleep(1)  # Poll: Ceph has no notification for an expired watcher.
 
     async def _users(self, name: str) -> list[str]:
-        """Return the clients that have an image open, except those of devices that a dead daemon has left unused."""
+        """Return the clients that have an image open.
+
+        Those of devices that a dead daemon has left unused do not count. Nor does `rbd-mirror`, which only reads.
+        """
         idle = {_client(device) for device in self._mapped(name) if _is_idle(device)}
-        return [watcher for watcher in await self._watchers(name) if watcher not in idle]
+        users = [watcher for watcher in await self._watchers(name) if watcher not in idle]
+        mirrors = await self._mirror_daemons() if users else []
+        return [user for user in users if user not in mirrors]
+
+    async def _mirror_daemons(self) -> list[str]:
+        """Return the addresses of the `rbd-mirror` daemons that follow the OSD pool."""
+        try:
+            return _WATCHER.findall(await self.access.rados("listwatchers", "rbd_mirroring"))
+        except DriverError:  # The object exists only in a mirrored pool.
+            return []
 
     def _in_use_error(self, name: str, client: str) -> DriverError:
         return DriverError(

@@ -18,6 +18,7 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import read_only_mount
 from lxdnode.drivers.storage.base import FILES, SCRATCH, Capabilities, Driver, Freezer, Kind, Resources, Volume
 from lxdnode.drivers.storage.base_block import BlockDriver
+from lxdnode.drivers.storage.base_mounted import holder_of
 from lxdnode.drivers.storage.base_recoverable import DescribeLxdSnapshot, RecoverableDriver
 from lxdnode.drivers.storage.ceph import devices, recovery
 from lxdnode.drivers.storage.ceph.cli import CephCli
@@ -132,11 +133,11 @@ class Ceph(BlockDriver, RecoverableDriver):
         return name_of(volume) + (self._suffix if volume.kind is Kind.IMAGE else "")
 
     async def _encoded_descriptions(self, volumes: Collection[Volume]) -> dict[Volume, str]:
-        names = set(await self._images.names())
+        listed = set(await self._list_volumes())
         return {
-            volume: (await self._images.metadata(name)).get(DESCRIPTION, "")
+            volume: (await self._images.metadata(self._name(holder))).get(DESCRIPTION, "")
             for volume in volumes
-            if (name := self._name(volume)) in names
+            if (holder := holder_of(volume, listed)) in listed
         }
 
     async def _store_description(self, volume: Volume, encoded: str) -> None:
@@ -178,8 +179,9 @@ class Ceph(BlockDriver, RecoverableDriver):
 
     @asynccontextmanager
     async def _mounted_read_only(self, volume: Volume) -> AsyncIterator[Path]:
+        holder = holder_of(volume, await self._list_volumes())
         async with (
-            self._devices.read_only(self._name(volume)) as device,
+            self._devices.read_only(self._name(holder)) as device,
             read_only_mount.mounted(device, self.mount_point) as path,
         ):
             yield path
@@ -263,6 +265,7 @@ class Ceph(BlockDriver, RecoverableDriver):
         await self._devices.wait_until_unused(self._name(volume))
 
     async def adopt_volume(self, volume: Volume) -> None:
+        await self._revert_swap(volume, await self._list_volumes())
         await self._images.mark(self._name(volume))
 
     async def _rename(self, volume: Volume, renamed: Volume) -> None:

@@ -21,7 +21,7 @@ _LXD_KINDS = (f"{Kind.CONTAINER}_", f"{Kind.CUSTOM}_")
 _VOLUMES = tuple(f"{kind}_" for kind in Kind if kind is not Kind.IMAGE)
 _DISPOSABLE = re.compile(r"image_[0-9a-f]{64}_\w+(\.block)?|snapshots_.+_start_clone")
 """Matches the former owner's unpacked images, and the clones through which LXD mounts snapshots."""
-_LXD_ORIGIN = re.compile(r"(zombie_)?image_.+@(zombie_)?readonly|.+@(zombie_snapshot_|migration-send-)[0-9a-f-]{36}")
+_LXD_ORIGIN = re.compile(r"(zombie_)?image_.+@(zombie_)?readonly|.+@(zombie_snapshot_.+|migration-send-[0-9a-f-]{36})")
 """Matches IMAGE@SNAPSHOT for the RBD snapshots that LXD keeps only for clones and transfers."""
 
 
