@@ -144,6 +144,7 @@ POOL = Table(
         Key("volatile.pool.pristine", extension="storage_driver_ceph", doc=("Whether the OSD pool was created for this "
         "storage pool.")),
         Key("volatile.pool.recovery_id", doc="Identifies this storage pool as the owner of a recovered OSD pool."),
+        Key("volatile.pool.reuse_id", doc="Identifies this storage pool's volumes in an OSD pool that it shares."),
         # LXD defaults to user_subvol_rm_allowed. Without ID-mapped mounts, that would let container root delete other
         # containers' subvolumes by ID.
         Key("btrfs.mount_options", _mount_options, live=True,
@@ -317,6 +318,7 @@ _POOL_DRIVERS = {
     "zfs.": ("zfs",),
     "ceph.": ("ceph",),
     "volatile.pool.recovery_id": ("ceph",),
+    "volatile.pool.reuse_id": ("ceph",),
 }
 BLOCK = "block"
 """Pseudo driver name for validating block volumes, whose keys are the same in all pools."""

@@ -502,6 +502,28 @@ async def test_osd_pool_is_kept_while_it_has_foreign_volumes(images: RbdImages) 
     assert not await images.has_pool()
 
 
+async def test_pools_that_share_an_osd_pool_delete_only_their_own_volumes(ceph: Ceph, tmp_path: Path) -> None:
+    """Snapshots are not mapped, so only the mark shows that another pool needs them."""
+    config = {"volume.size": "16MiB", "ceph.osd.pool_name": "both", "ceph.osd.force_reuse": "true"}
+    image = Volume(Kind.IMAGE, "0" * 64)
+    async with ceph_pools(tmp_path, config, "first", "second") as (first, second):
+        for owner, other in ((first, second), (second, first)):
+            await owner.create_volume(image)
+            await owner.copy_volume(image, SNAPSHOT)
+            with pytest.raises(DriverError, match="neither created nor adopted by this storage pool"):
+                await other.delete_volume(SNAPSHOT)
+            await owner.delete_volume(image)
+            assert await owner.has_volume(SNAPSHOT)
+            await other.adopt_volume(SNAPSHOT)
+            await other.delete_volume(SNAPSHOT)
+            assert ceph.run("rbd", "ls", "both").split() == ["lxd_both"]
+        await first.create_volume(image)
+        await second.create_volume(image)
+        await first.delete()
+        assert await second.has_volume(image)
+    assert ceph.run("rbd", "ls", "both").split() == []
+
+
 async def test_images_with_names_like_ours_are_not_deleted(ceph: Ceph, images: RbdImages) -> None:
     """They are clones of an image of ours, so they have inherited its metadata."""
     await images.create("a", MIB)

@@ -24,7 +24,7 @@ from lxdnode.drivers.storage.ceph import devices, recovery
 from lxdnode.drivers.storage.ceph.cli import CephCli
 from lxdnode.drivers.storage.ceph.devices import RbdDevices
 from lxdnode.drivers.storage.ceph.images import DESCRIPTION, FILESYSTEM, MOUNT_OPTIONS, RbdImages, name_of
-from lxdnode.drivers.storage.ceph.osd_pool import PRISTINE, OsdPool
+from lxdnode.drivers.storage.ceph.osd_pool import PRISTINE, REUSE_ID, OsdPool
 from lxdnode.drivers.storage.fsutil import sync
 
 logger = structlog.get_logger(__name__)
@@ -48,7 +48,8 @@ class Ceph(BlockDriver, RecoverableDriver):
     @property
     def _images(self) -> RbdImages:
         features = tuple(split_list(self._setting("ceph.rbd.features")))
-        return RbdImages(self._cli, self._member_id, features, self._setting("ceph.osd.data_pool_name"))
+        data_pool = self._setting("ceph.osd.data_pool_name")
+        return RbdImages(self._cli, self._member_id, features, data_pool, self._setting(REUSE_ID))
 
     @property
     def _devices(self) -> RbdDevices:
@@ -153,8 +154,8 @@ class Ceph(BlockDriver, RecoverableDriver):
 
     @property
     def _member_id(self) -> str:
-        """An ID that distinguishes this member among all users of the Ceph cluster."""
-        return sha256(f"{socket.gethostname()}:{self._state}".encode()).hexdigest()[:8]
+        """An ID that distinguishes this member among all users of the OSD pool, including its other storage pools."""
+        return sha256(f"{socket.gethostname()}:{self._state}:{self._setting(REUSE_ID)}".encode()).hexdigest()[:8]
 
     async def _create_device(self, volume: Volume, size: int, kind: str) -> None:
         await self._images.create(self._name(volume), await self._rounded(volume, size))

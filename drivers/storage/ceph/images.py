@@ -7,6 +7,9 @@ Other programs can use the same OSD pool, so only marked images are deleted. The
 own ID, because clones and copies inherit the metadata but get another ID. `rbd` cannot mark an image as it creates it,
 so a new image is a "draft" with a unique name until it is marked. RBD snapshots have no metadata, and are recognized by
 their prefix.
+
+With `ceph.osd.force_reuse`, several storage pools share an OSD pool, and each sees the volumes of the others as
+orphans. The mark therefore also says which storage pool has made it.
 """
 
 import json
@@ -59,12 +62,14 @@ class RbdImages:
         features: RBD features of new images besides `layering`, which every kernel can map. Ceph's exclusive lock is of
             no use here: it either passes to any writer or prevents snapshots.
         data_pool: The OSD pool for the data of new images, or "" for the same pool.
+        reuse_id: The ID of a storage pool that reuses the OSD pool, or "" for the storage pool that has claimed it.
     """
 
     access: CephCli
     member: str = ""
     features: tuple[str, ...] = ()
     data_pool: str = ""
+    reuse_id: str = ""
 
     @property
     def _creation_options(self) -> tuple[str, ...]:
@@ -106,15 +111,25 @@ class RbdImages:
             await self.rename(draft, name)
 
     async def mark(self, name: str) -> None:
-        """Mark an RBD image as created or adopted by this driver."""
-        await self.set_metadata(name, _MARK, (await self.info(name))["id"])
+        """Mark an RBD image as created or adopted by this storage pool."""
+        image_id = (await self.info(name))["id"]
+        await self.set_metadata(name, _MARK, f"{image_id}:{self.reuse_id}")
 
-    async def is_own(self, name: str) -> bool:
-        """Return whether this driver has created or adopted an RBD image."""
-        return await self._is_own(name, await self.info(name))
+    async def is_marked(self, name: str) -> bool:
+        """Return whether any storage pool has created or adopted an RBD image."""
+        return await self._marked_by(name, await self.info(name)) is not None
+
+    async def _marked_by(self, name: str, info: Mapping[str, Any]) -> str | None:
+        """Return the `reuse_id` of the storage pool that has marked an RBD image, or None if the image has no mark."""
+        image_id, _, reuse_id = (await self.metadata(name)).get(_MARK, "").partition(":")
+        return reuse_id if image_id == info.get("id") else None
 
     async def _is_own(self, name: str, info: Mapping[str, Any]) -> bool:
-        return name.startswith(DRAFT) or (await self.metadata(name)).get(_MARK, "") == info.get("id")
+        if name.startswith(DRAFT):
+            return True
+        owner = await self._marked_by(name, info)
+        # The owner of a zombie has already deleted it, and may be gone by the time that its last clone is.
+        return owner == self.reuse_id or (owner is not None and name.startswith(ZOMBIE))
 
     async def info(self, name: str) -> dict[str, Any]:
         """Return what `rbd info` reports about an image or IMAGE@SNAPSHOT."""
@@ -192,7 +207,7 @@ class RbdImages:
     async def deletion_obstacle(self, name: str) -> str:
         """Return why an RBD image must not be deleted or replaced, with the remedy, or "" if it may be or is gone."""
         try:
-            if not await self.is_own(name):
+            if not await self._is_own(name, await self.info(name)):
                 return self._describe_foreign(name)
             foreign = await self._foreign_snapshots(name)
         except DriverError as error:
@@ -216,8 +231,8 @@ class RbdImages:
 
     def _describe_foreign(self, name: str) -> str:
         return (
-            f"the RBD image {self.access.image(name)} was neither created nor adopted by lxd-node. "
-            'If no other program needs it, remove it with "rbd rm"'
+            f"the RBD image {self.access.image(name)} was neither created nor adopted by this storage pool. "
+            'If no other cluster or program needs it, remove it with "rbd rm"'
         )
 
     async def delete_if_own(self, name: str) -> bool:

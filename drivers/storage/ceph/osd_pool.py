@@ -25,6 +25,8 @@ PRISTINE = "volatile.pool.pristine"
 """Pool key that records whether the OSD pool was created for the storage pool and is deleted with it."""
 RECOVERY_ID = "volatile.pool.recovery_id"
 """Pool key, and metadata key of the marker image, that identifies the storage pool which last recovered an OSD pool."""
+REUSE_ID = "volatile.pool.reuse_id"
+"""Pool key that identifies a storage pool which uses an OSD pool that another storage pool has claimed."""
 _CREATED_BY, _ADOPTED_BY = "lxd-node:made", "lxd-node:found"
 """Metadata keys of the marker image that name the owner that created or adopted the OSD pool."""
 _DATA_PREFIXES = tuple(f"{kind}_" for kind in Kind if kind is not Kind.IMAGE)
@@ -83,7 +85,9 @@ class OsdPool:
                 await images.set_metadata(self._marker_image, _CREATED_BY if is_new else _ADOPTED_BY, owner)
             elif owner in (marker := await images.metadata(self._marker_image)).values():
                 is_new = marker.get(_CREATED_BY) == owner
-            elif not force_reuse:
+            elif force_reuse:
+                return {"ceph.osd.pg_num": pg_num, PRISTINE: "false", REUSE_ID: str(uuid.uuid4())}
+            else:
                 raise DriverError(_FOREIGN.format(self.access))
         return {"ceph.osd.pg_num": pg_num, PRISTINE: str(is_new).lower()}
 
@@ -113,12 +117,17 @@ class OsdPool:
         """Delete the marker image, and the OSD pool if it was created for this storage pool and has no other user.
 
         The marker is kept if it may be another server's. Nothing is deleted while volumes remain, because another
-        cluster may be using them.
+        cluster may be using them. A storage pool that reuses the OSD pool deletes only its image volumes.
         """
         images = self._images
         if not await images.has_pool() or await self.is_taken_over(config):
             return
         names = await images.names()
+        if reuse_id := config.get(REUSE_ID):  # No other storage pool can delete the images that this one has unpacked.
+            for name in names:
+                if name.startswith(f"{Kind.IMAGE}_"):
+                    await replace(images, reuse_id=reuse_id).delete_if_own(name)
+            return
         if left := [name for name in names if name.startswith(_DATA_PREFIXES)]:
             logger.warning("not deleting an OSD pool that still contains volumes", pool=self.access.pool, images=left)
             return

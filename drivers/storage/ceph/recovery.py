@@ -94,7 +94,7 @@ async def _is_disposable(images: RbdImages, name: str) -> bool:
     if not _DISPOSABLE.fullmatch(name):
         return False
     origin = (await images.info(name)).get("parent", {}).get("snapshot", "")
-    return origin.startswith(_LXD_SNAPSHOT) or await images.is_own(name) or bool(await _lxd_origins(images, name))
+    return origin.startswith(_LXD_SNAPSHOT) or await images.is_marked(name) or bool(await _lxd_origins(images, name))
 
 
 async def _adopt(images: RbdImages, names: Iterable[str]) -> None:
