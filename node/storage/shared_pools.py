@@ -35,6 +35,7 @@ _BACKING_STORE_KEY = "ceph.osd.pool_name"
 """Configuration key that names a shared pool's backing store."""
 _DATA_STORE_KEY = "ceph.osd.data_pool_name"
 """Configuration key that names a second backing store, which can be the first of another pool."""
+_CLUSTER_KEY = "ceph.cluster_name"
 _MAX_CONCURRENT_ACTIVATIONS = 8
 """Number of volumes activated concurrently. Each activation spends most of its time waiting."""
 
@@ -69,6 +70,7 @@ class SharedPools:
         configs = [pool.config, *(part.config for part in (defined.parts.values() if defined else ()))]
         pool = msgspec.structs.replace(pool, config={key: pool.config[key] for key in pool.config.keys() - {RECOVER}})
         self._node.store.dry_run(lambda tx: pools_db.begin(tx, pool, local_member))
+        self._check_store_is_unambiguous(driver)
         async with Rollback() as undo:
             if isinstance(driver, RecoverableDriver) and any(is_true(config.get(RECOVER)) for config in configs):
                 config = await self._recover(driver, pool)
@@ -78,13 +80,29 @@ class SharedPools:
             left = NOUN.keys.member_keys(config) if is_clustered(view) else {}
             yield msgspec.structs.replace(pool, config={key: config[key] for key in config.keys() - left.keys()})
 
+    def _check_store_is_unambiguous(self, driver: Driver) -> None:
+        """Raise NodeError if a pool of another Ceph cluster has an OSD pool of the same name as a new pool.
+
+        A host finds its mapped devices by the names of the OSD pool and the image, so it would confuse their volumes.
+        """
+        store = _backing_store(driver)
+        for other in self._users_of(store):
+            if keys.POOL.value(other.config, _CLUSTER_KEY) != keys.POOL.value(driver.config, _CLUSTER_KEY):
+                raise NodeError(
+                    f'Cannot create the pool: storage pool "{other.name}" uses an OSD pool named "{store}" in another '
+                    f'Ceph cluster. Choose a different name with "{_BACKING_STORE_KEY}"'
+                )
+
+    def _users_of(self, store: str) -> list[Pool]:
+        """Return the pools that have a backing store with the name `store`."""
+        pools = (pool for _id, pool in self._node.store.view().all(POOLS))
+        return [pool for pool in pools if pool.config.get(_BACKING_STORE_KEY) == store]
+
     async def _recover(self, driver: RecoverableDriver, pool: Pool) -> dict[str, str]:
         """Take over an existing backing store that no pool of this cluster uses, and return the configuration."""
-        store = driver.config.get(_BACKING_STORE_KEY) or driver.config.get("source") or pool.name
-        for _id, other in self._node.store.view().all(POOLS):
-            cluster, own_cluster = (keys.POOL.value(one, "ceph.cluster_name") for one in (other.config, driver.config))
-            if (other.config.get(_BACKING_STORE_KEY), cluster) == (store, own_cluster):
-                raise NodeError(f'Cannot recover the pool: storage pool "{other.name}" uses the OSD pool "{store}"')
+        store = _backing_store(driver)
+        if users := self._users_of(store):
+            raise NodeError(f'Cannot recover the pool: storage pool "{users[0].name}" uses the OSD pool "{store}"')
         return await driver.recover(partial(recovery_files.describe_lxd_snapshot, pool))
 
     async def _delete_if_unused(self, pool: Pool, config: dict[str, str]) -> None:
@@ -259,6 +277,11 @@ class SharedPools:
         """Deactivate the volumes of an instance and its snapshots on this host."""
         for volume in _volumes(name, snapshots):
             await self._pools.driver(pool).release(volume)
+
+
+def _backing_store(driver: Driver) -> str:
+    """Return the name of the backing store that a new pool asks for."""
+    return driver.config.get(_BACKING_STORE_KEY) or driver.config.get("source") or driver.pool
 
 
 def _volumes(name: str, snapshots: Iterable[str]) -> list[HostVolume]:

@@ -112,3 +112,35 @@ async def test_late_deletion_spares_osd_pool_reused_by_new_pool(
     await node.store.transact(lambda draft: pools_db.begin(draft, new, 1), requestor="test", request="create")
     await SharedPools(node, Pools(node)).remove(old, [])
     assert removed == gone
+
+
+async def shared_pools_with(config: dict[str, str], directory: Path, nursery: trio.Nursery) -> SharedPools:
+    """Return the shared pools of a server that has the Ceph pool `q` with a configuration."""
+    cluster = Cluster(directory, nursery)
+    await cluster.bootstrap(1)
+    assert cluster.leader is not None
+    node: Any = SimpleNamespace(store=Store(cluster.leader, 1, SCHEMA), member=1, directory=directory)
+    pool = Pool(name="q", driver="ceph", config=config)
+    await node.store.transact(lambda draft: pools_db.begin(draft, pool, 1), requestor="test", request="create")
+    return SharedPools(node, Pools(node))
+
+
+@pytest.mark.parametrize(("data_pool", "gone"), [("p", []), ("bulk", ["p"])])
+async def test_osd_pool_is_kept_while_it_is_the_data_pool_of_another_pool(
+    tmp_path: Path, nursery: trio.Nursery, removed: list[str], data_pool: str, gone: list[str]
+) -> None:
+    config = {"ceph.osd.pool_name": "q", "ceph.osd.data_pool_name": data_pool}
+    shared = await shared_pools_with(config, tmp_path, nursery)
+    await shared.remove(POOL, [])
+    assert removed == gone
+
+
+@pytest.mark.usefixtures("removed")
+async def test_osd_pools_of_different_ceph_clusters_need_different_names(tmp_path: Path, nursery: trio.Nursery) -> None:
+    shared = await shared_pools_with({"ceph.osd.pool_name": "p", "ceph.cluster_name": "remote"}, tmp_path, nursery)
+    with pytest.raises(NodeError, match='"q" uses an OSD pool named "p" in another Ceph cluster'):
+        async with shared.creating(POOL):
+            pass
+    for config in ({"ceph.osd.pool_name": "other"}, {"ceph.cluster_name": "remote", "ceph.osd.force_reuse": "true"}):
+        async with shared.creating(Pool(name="p", driver="ceph", config=config)):
+            pass
