@@ -565,6 +565,15 @@ async def test_osd_pool_is_kept_while_anything_else_uses_it(ceph: Ceph, images: 
     assert not await images.has_pool()
 
 
+async def test_error_says_why_a_command_may_have_hung(ceph: Ceph, images: RbdImages) -> None:
+    ceph.run("ceph", "osd", "pause")
+    try:
+        with pytest.raises(DriverError, match='was killed. The OSD pool "p1" may be full'):
+            await ACCESS.rbd("ls", "p1", limit=1)
+    finally:
+        ceph.run("ceph", "osd", "unpause")
+
+
 @pytest.mark.release
 async def test_error_names_unreachable_cluster(ceph: Ceph, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "away.conf").write_text(ceph.settings.replace("mon host = 127.0.0.1", "mon host = 127.0.0.2"))

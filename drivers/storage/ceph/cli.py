@@ -16,6 +16,7 @@ COMMAND_TIMEOUT = 300.0
 CLIENT_TIMEOUT = 40.0
 """Seconds until Ceph notices that a client is gone."""
 _TIMED_OUT = "timed out"
+_KILLED = "seconds and was killed"
 NO_IMAGE = "(2) No such file"
 """Text in the error message for a missing RBD image."""
 
@@ -64,12 +65,21 @@ class CephCli:
         try:
             return (await run(*argv, timeout=limit, name=name, allowed=(0, allowed))).decode()
         except DriverError as error:
+            if _KILLED in str(error):
+                raise self.stuck_error(str(error)) from None
             if _TIMED_OUT not in str(error):
                 raise
         raise DriverError(
             f'No monitor of the Ceph cluster "{self.cluster}" responds to client.{self.user}. Check that the '
             f"cluster is running, that /etc/ceph/{self.cluster}.conf has its addresses, and that this user "
             "has a keyring"
+        )
+
+    def stuck_error(self, symptom: str) -> DriverError:
+        """Return the error for a request that did not end, with the faults that make Ceph wait instead of failing."""
+        return DriverError(
+            f'{symptom}. The OSD pool "{self.pool}" may be full or over its quota, or its OSDs may be down. '
+            'Run "ceph health detail"'
         )
 
     async def resources(self) -> Resources:

@@ -29,6 +29,8 @@ from lxdnode.drivers.storage.fsutil import sync
 
 logger = structlog.get_logger(__name__)
 _SIZE_GRANULARITY = 1 << 20
+_ATTACH_TIMEOUT = 30
+"""Seconds to wait for the OSD pool when mounting. A starting daemon serves none of its other pools until then."""
 
 
 class Ceph(BlockDriver, RecoverableDriver):
@@ -100,7 +102,12 @@ class Ceph(BlockDriver, RecoverableDriver):
 
     async def _attach(self) -> None:
         await devices.require()
-        if await OsdPool(self._cli).is_taken_over(self.config):  # Fails if Ceph does not respond or the pool is gone.
+        try:
+            with trio.fail_after(_ATTACH_TIMEOUT):  # This also fails if Ceph does not respond or the OSD pool is gone.
+                is_taken_over = await OsdPool(self._cli).is_taken_over(self.config)
+        except trio.TooSlowError:
+            raise self._cli.stuck_error(f"Ceph did not respond within {_ATTACH_TIMEOUT} seconds") from None
+        if is_taken_over:
             raise DriverError(f'Another pool has taken over the OSD pool "{self._cli.pool}" from pool "{self.pool}"')
 
     async def _unmount_all(self) -> None:

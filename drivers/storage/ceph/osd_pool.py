@@ -109,9 +109,11 @@ class OsdPool:
     async def is_taken_over(self, config: Mapping[str, str]) -> bool:
         """Return whether another storage pool has recovered the OSD pool since the one with `config` claimed it."""
         images = self._images
-        if self._marker_image not in await images.names() or is_true(config.get("ceph.osd.force_reuse")):
+        if self._marker_image not in await images.names():
             return False
-        return (await images.metadata(self._marker_image)).get(RECOVERY_ID) not in (None, config.get(RECOVERY_ID))
+        marker = await images.metadata(self._marker_image)  # Even if it is not needed: this shows a full OSD pool.
+        is_recovered = marker.get(RECOVERY_ID) not in (None, config.get(RECOVERY_ID))
+        return is_recovered and not is_true(config.get("ceph.osd.force_reuse"))
 
     async def release(self, config: Mapping[str, str]) -> None:
         """Delete the marker image, and the OSD pool if it was created for this storage pool and has no other user.

@@ -6,12 +6,14 @@ Requires the rbd kernel module, which scripts/checks/uml and the much slower scr
 import os
 import shutil
 import signal
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
+from lxdnode.drivers.storage.ceph.cli import COMMAND_TIMEOUT
 from tests.harness import failover, pool_recovery
 from tests.harness.ceph import Ceph
 from tests.harness.daemons import ApiError, Cluster, Daemon, processes_of, within
@@ -396,6 +398,24 @@ def test_failover_blocklists_the_old_host_and_keeps_synced_writes(pool: CephClus
     assert pool.one.request("GET", f"{C1}/files?path=/data/note")[2] == b"back"
     pool.one.lxc("delete", "--force", "c1", timeout=300)
     pool.one.delete(f"{POOLS}/shared/volumes/custom/data")
+
+
+def test_daemon_serves_its_other_pools_if_it_starts_while_ceph_blocks(pool: CephCluster) -> None:
+    """Paused OSDs make clients wait, as a full OSD pool does."""
+    launch(pool)
+    write(pool.one, "kept")
+    pool.one.terminate()
+    pool.ceph.run("ceph", "osd", "pause")
+    try:
+        started = time.monotonic()
+        pool.one.start().wait_ready()
+        create(pool.one, "default", "c2", pool.fingerprint)
+        pool.one.put("/1.0/containers/c2/state", {"action": "start"})
+        assert time.monotonic() - started < COMMAND_TIMEOUT
+        assert 'The OSD pool "shared" may be full' in pool.one.output().replace("\\", "")
+    finally:
+        pool.ceph.run("ceph", "osd", "unpause")
+    assert read(pool.one) == "kept"
 
 
 def recover(place: CephCluster, osd_pool: str) -> None:
