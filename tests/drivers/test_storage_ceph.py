@@ -106,6 +106,20 @@ async def test_protected_snapshots_of_lxd_are_converted(ceph: Ceph, images: RbdI
     assert await images.names() == ["lxd_p1"]
 
 
+async def test_origin_snapshots_of_old_lxd_are_deleted_with_their_last_clone(ceph: Ceph, images: RbdImages) -> None:
+    """LXD renames a deleted snapshot that has clones. Older versions keep its name there, instead of a UUID."""
+    origin = "p1/container_a@zombie_snapshot_daily"
+    ceph.run("rbd", "create", "--size", "1", "--image-feature", "layering", "p1/container_a")
+    ceph.run("rbd", "snap", "create", "--no-progress", origin)
+    ceph.run("rbd", "snap", "protect", origin)
+    ceph.run("rbd", "clone", "--rbd-default-clone-format=1", origin, "p1/container_b")
+    await recovery.convert(images, {"container_a": "ext4", "container_b": "ext4"}, lambda *_: (C1, b""))
+    assert await images.deletion_obstacle("container_a") == ""
+    await images.delete("container_a")
+    await images.delete("container_b")
+    assert await images.names() == ["lxd_p1"]
+
+
 @pytest.mark.release
 async def test_image_is_deletable_after_interrupted_clone(ceph: Ceph, images: RbdImages) -> None:
     await images.create("a", MIB)
@@ -408,6 +422,20 @@ async def test_other_member_recovers_volume_from_interrupted_restore(ceph: Ceph,
         assert (second.path(C1) / "note").read_text() == "later"
         assert ceph.run("rbd", "ls", "swap").split() == ["container_c1", "lxd_swap", "snapshot_c1%2Fs1"]
         await second.unmount()
+
+
+async def test_volume_that_a_swap_has_set_aside_is_adopted(ceph: Ceph, tmp_path: Path) -> None:
+    """The images are copies, so they have no valid mark."""
+    async with ceph_pools(tmp_path, {"volume.size": "16MiB"}, "aside") as [pool]:
+        (await pool.create_volume(C2) / "note").write_text("old")
+        await pool.release(C2)
+        ceph.run("rbd", "cp", "--no-progress", "aside/container_c2", "aside/container_.c1.old")
+        assert set(await pool.volumes()) == {C1, C2}
+        await pool.adopt_volume(C1)
+        await pool.activate(C1)
+        assert (pool.path(C1) / "note").read_text() == "old"
+        await pool.delete_volume(C1)
+        assert await pool.volumes() == [C2]
 
 
 async def test_restore_gives_way_to_a_member_that_mounts_the_volume_first(ceph: Ceph, tmp_path: Path) -> None:

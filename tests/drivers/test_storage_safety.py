@@ -6,15 +6,18 @@ that fill up, and storage that is shared with other programs.
 
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import pytest
+import trio
 
+from lxdnode.drivers import command
 from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.storage import block_volume_files, fsutil
 from lxdnode.drivers.storage.base import Driver, Kind, Volume
+from lxdnode.drivers.storage.ceph.cli import CephCli
 from lxdnode.drivers.storage.registry import REPLICATING
 from lxdnode.node.storage import transfer
 from tests.harness import ceph
@@ -28,6 +31,7 @@ from tests.harness.driver_pools import (
     run,
 )
 from tests.harness.pool_pairs import replicas, replicate
+from tests.harness.programs.steps import after
 from tests.harness.random_files import MIB, Contents, RandomChanges, contents, write_at
 from tests.harness.requirements import require_ceph, require_thin_pools, require_zfs
 
@@ -270,6 +274,85 @@ async def test_operation_in_a_pool_that_fills_leaves_old_or_new_contents(
             await pool.delete_volume(COPY)
             expected.pop(COPY, None)
         assert "copy from another pool" in failures, "the pool did not fill"
+
+
+_CEPH_FILLS_AFTER = {
+    "copy": "clone",
+    "copy from another pool": "lock add",  # The new file system is written next.
+    "rename": "rename",
+    "grow": "resize",
+    "shrink": "lock add",
+    "restore": "rename lxdn-small/custom_default_data",  # Between the two renames of the swap.
+}
+"""For each operation, the `rbd` command after whose first call its OSD pool becomes full."""
+
+
+async def run_while_ceph_fills(name: str, pool: Driver, other: Driver, *, is_killed: bool) -> None:
+    """Run an operation whose OSD pool reaches its quota, and raise the quota once the operation is stuck.
+
+    Args:
+        is_killed: End the operation first, as if its daemon had died. Its rollback then cannot run any command.
+    """
+    is_full = trio.Event()
+    has_ended = trio.Event()
+
+    async def fill(_cli: CephCli, *args: str) -> None:
+        if " ".join(args).startswith(_CEPH_FILLS_AFTER[name]) and not is_full.is_set():
+            ceph.set_full(pool.pool, is_full=True)
+            is_full.set()
+
+    def refuse(_program: object) -> None:
+        raise DriverError("the daemon is dead")
+
+    async def operate() -> None:
+        with suppress(DriverError) if is_killed else nullcontext():
+            await OPERATIONS[name].run(pool, other)
+        has_ended.set()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(CephCli, "rbd", after(CephCli.rbd, fill))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(operate)
+            await is_full.wait()
+            try:
+                await trio.sleep(2)  # Ceph does not show that a client waits.
+                assert not has_ended.is_set(), f"the full pool has not stopped the {name}"
+                if is_killed:
+                    patch.setattr(command, "require", refuse)
+                    nursery.cancel_scope.cancel()
+            finally:
+                with trio.CancelScope(shield=True):
+                    await trio.to_thread.run_sync(lambda: ceph.set_full(pool.pool, is_full=False))
+
+
+def without_directory_times(files: Contents) -> Contents:
+    """Leave out what a shrink may change: `resize2fs` updates the time of a directory whose inodes it renumbers."""
+    return {(path, fact): value for (path, fact), value in files.items() if fact != "time" or (path, "links") in files}
+
+
+@pytest.mark.parametrize("case", cases("ceph waits", "ceph is killed"))
+async def test_operation_in_a_ceph_pool_that_fills_leaves_old_or_new_contents(
+    case: str, driver: str, tmp_path: Path
+) -> None:
+    """A full OSD pool blocks its writers instead of failing them."""
+    is_killed = case == "ceph is killed"
+    async with AsyncExitStack() as stack:
+        pool = await stack.enter_async_context(created_pool(tmp_path, "lxdn-small", driver, _DEFAULTS["ceph"]))
+        expected = await add_volumes(pool)
+        other = await stack.enter_async_context(with_same_data(pool, tmp_path))
+        for name, operation in OPERATIONS.items():
+            await run_while_ceph_fills(name, pool, other, is_killed=is_killed)
+            if not is_killed:
+                expected |= {target: expected[source] for target, source in operation.copies.items()}
+            elif name == "rename":  # The next daemon does this, because of its intent record.
+                await pool.rename_volume(COPY, DATA.name)
+            await remount(pool)
+            for volume, files in expected.items():
+                assert without_directory_times(await read(pool, volume)) == without_directory_times(files), name
+            await pool.delete_volume(COPY)
+            expected.pop(COPY, None)
+        await pool.delete_volumes([SNAPSHOT, DATA])
+        assert run("rbd", "ls", pool.pool).split() == [b"lxd_lxdn-small"]
 
 
 @pytest.mark.parametrize(("file_system", "needs_room"), [("ext4", True), ("btrfs", False)])

@@ -3,6 +3,7 @@
 /etc/ceph is not modified. Clients find the cluster through `environment`.
 """
 
+import json
 import os
 import subprocess
 import uuid
@@ -136,3 +137,15 @@ def running(directory: Path, host: Host | None = None) -> Iterator[Ceph]:
         yield created
     finally:
         created.down()
+
+
+def set_full(pool: str, *, is_full: bool) -> None:
+    """Give an OSD pool a quota that it exceeds, or remove the quota, and wait for the effect. This needs a manager."""
+    subprocess.run(["ceph", "osd", "pool", "set-quota", pool, "max_bytes", "1" if is_full else "0"], check=True)
+
+    def has_effect() -> bool:
+        pools = json.loads(subprocess.check_output(["ceph", "osd", "pool", "ls", "detail", "--format", "json"]))
+        [flags] = [entry["flags_names"] for entry in pools if entry["pool_name"] == pool]
+        return ("full_quota" in flags) == is_full
+
+    within(60, "the monitor applies the quota", has_effect)

@@ -1,10 +1,13 @@
-"""Patches that give a `dir` or btrfs pool the behaviour of drivers that only the lab has."""
+"""Patches for storage drivers. Most give a `dir` or btrfs pool the behaviour of drivers that only the lab has."""
 
 from functools import partial
 
+import trio
+
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage.base import Driver
+from lxdnode.drivers.storage.base import Driver, Volume
 from lxdnode.drivers.storage.btrfs.driver import Btrfs
+from lxdnode.drivers.storage.ceph.driver import Ceph
 from lxdnode.drivers.storage.dir.driver import Dir
 from tests.harness.programs.steps import after, before, flag
 
@@ -30,3 +33,14 @@ def report_encryption() -> None:
         return True
 
     Btrfs.is_encrypted = is_encrypted
+
+
+def hang_in_ceph_swap() -> None:
+    """Create the flag `swapping` and hang, once a swap has set the old contents of a volume aside."""
+
+    async def hang(_pool: Ceph, _volume: Volume, renamed: Volume) -> None:
+        if renamed.name.endswith(".old"):
+            flag("swapping").touch()
+            await trio.sleep_forever()
+
+    Ceph._rename = after(Ceph._rename, hang)

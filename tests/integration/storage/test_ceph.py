@@ -28,6 +28,8 @@ from tests.harness.pools import (
     start,
     write,
 )
+from tests.harness.programs import patched_daemon
+from tests.harness.programs.pools import hang_in_ceph_swap
 from tests.harness.requirements import require_ceph
 from tests.harness.servers import PREFIX, _import_image
 
@@ -398,6 +400,39 @@ def test_failover_blocklists_the_old_host_and_keeps_synced_writes(pool: CephClus
     assert pool.one.request("GET", f"{C1}/files?path=/data/note")[2] == b"back"
     pool.one.lxc("delete", "--force", "c1", timeout=300)
     pool.one.delete(f"{POOLS}/shared/volumes/custom/data")
+
+
+def test_instance_fails_over_when_its_host_dies_between_the_renames_of_a_restore(
+    pool: CephCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pool.one.terminate()
+    with monkeypatch.context() as patch:
+        patch.setattr(pool.one, "program", patched_daemon(hang_in_ceph_swap))
+        pool.one.start().wait_ready()
+    failover.wait_for_voters(pool.members)
+    launch(pool)
+    pool.one.post(f"{C1}/snapshots", {"name": "s1"})
+    write(pool.one, "after the snapshot")
+    pool.two.patch(C1, {"config": {"cluster.failover": "true"}})
+    failover.set_threshold(pool.two, 20)
+    failover.wait_protected(pool.two, "c1")
+    pool.one.request("PUT", C1, {"restore": "s1"})
+    within(120, "the volume is set aside", Path(f"{pool.one.directory}.swapping").exists)
+    failover.power_off(pool.one)
+    try:
+        assert "container_c1" not in pool.images("shared")
+        within(60, "c1 has failed over", lambda: pool.two.get(C1)["location"] != pool.one.name)
+        # The restore has stopped it. A start is refused until the failover is complete.
+        within(30, "c1 starts", lambda: pool.two.put(f"{C1}/state", {"action": "start"}))
+        failover.set_threshold(pool.two, 0)
+        assert read(pool.two) == "after the snapshot"
+        assert [name for name in pool.images("shared") if name.startswith("container_")] == ["container_c1"]
+        write(pool.two, "after the failover")
+    finally:
+        pool.one.start().wait_ready()
+    pool.one.put(f"{C1}/state", {"action": "stop", "force": True})
+    move(pool.one, pool.one)
+    assert read(pool.one) == "after the failover", "the old member has gone on with the restore"
 
 
 def test_daemon_serves_its_other_pools_if_it_starts_while_ceph_blocks(pool: CephCluster) -> None:
