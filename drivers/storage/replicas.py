@@ -44,7 +44,8 @@ class Replicas(ABC):
         """Return the copies that have every write to their volumes from before this call, whether synced or not.
 
         A missing copy or volume counts as changed. This creates nothing, and may run beside any other call. It may
-        flush the pool, so ask about all copies at once.
+        flush the pool, so ask about all copies at once. On ZFS, a write through mmap counts only once the program or
+        the kernel has flushed it.
         """
         candidates = await self._without_recorded_changes(copies)
         if not candidates:

@@ -323,8 +323,6 @@ class MoveSource:
                 await self._precopy(move)
             point_of_no_return()
             async with live_cutover(self._instances, instance, live, predumps=predumps):
-                if move.handover.is_replicated:  # A ZFS snapshot lacks unflushed writes through mmap.
-                    await fsutil.sync(self._storage.instance_path(instance.record.pool, instance.qualified_name))
                 await self._final_pass(move)
         except (DriverError, NodeError) as error:
             if predumps:

@@ -4,6 +4,7 @@
 that fill up, and storage that is shared with other programs.
 """
 
+import mmap
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
@@ -177,6 +178,23 @@ async def test_volume_is_the_same_after_moving_there_and_back_and_on(case: str, 
                 await transfer.copy(new, old, [volume], [volume])
                 await old.delete_volume(volume)
             assert await read(new, volume) == expected, f"from {old.pool} to {new.pool}"
+
+
+@pytest.mark.parametrize("case", cases("dir", "btrfs", "zfs", "lvm"))
+async def test_copy_has_the_unsynced_writes_through_mmap(case: str, driver: str, tmp_path: Path) -> None:
+    async with (
+        created_pool(tmp_path, "lxdn-a", driver, _DEFAULTS[driver]) as pool,
+        created_pool(tmp_path, "lxdn-b", driver, _DEFAULTS[driver]) as other,
+    ):
+        file = await pool.create_volume(DATA) / "file"
+        file.write_bytes(bytes(mmap.PAGESIZE))
+        for receiver, copy in (pool, SNAPSHOT), (other, COPY):
+            data = os.urandom(mmap.PAGESIZE)
+            with file.open("r+b") as opened, mmap.mmap(opened.fileno(), 0) as mapping:
+                mapping[:] = data
+            await transfer.copy(receiver, pool, [DATA], [copy])
+            async with receiver.mounted(copy) as path:
+                assert (path / "file").read_bytes() == data, copy
 
 
 # The operations that the other two rules are tested with. Each pool has `DATA` and its older `SNAPSHOT`.

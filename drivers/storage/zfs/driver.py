@@ -203,7 +203,18 @@ class Zfs(RecoverableDriver):
             dataset = self.datasets.path(dataset_name(volume))
             await disk_attributes.limit_record_size(dataset, path, disk_attributes.RECORD_SIZE)
 
+    async def flush_mapped_files(self, volume: Volume) -> None:
+        """Hand ZFS what was written to a volume through mmap. Call this before taking a ZFS snapshot of the volume.
+
+        Such writes stay in the page cache for half a minute, even after their process has exited. Neither `zfs
+        snapshot` nor `zpool sync` looks there.
+        """
+        path = self.path(volume)
+        if volume.kind in (Kind.CONTAINER, Kind.CUSTOM) and await trio.Path(path).is_mount():
+            await fsutil.sync(path)
+
     async def _clone(self, source: Volume, target: Volume) -> None:
+        await self.flush_mapped_files(source)
         is_copy = source.kind is target.kind and not target.kind.is_snapshot
         mode = self.config.get("zfs.clone_copy")
         if is_copy and (mode == "rebase" or is_false(mode)):
@@ -270,6 +281,7 @@ class Zfs(RecoverableDriver):
         await finish_replacements(self.datasets, only=name)
         if not await self.has_volume(volume):
             await self.copy_volume(snapshot, volume)
+        await self.flush_mapped_files(volume)  # A restore that fails returns to a ZFS snapshot.
         await Restore(self.datasets, dataset_name(snapshot), name, partial(self._unmounted, volume), copy_files).run()
 
     async def check_delete(self, volumes: Sequence[Volume]) -> None:

@@ -67,6 +67,7 @@ class ZfsReplicas(Replicas):
 
     async def capture(self, set_name: str, name: str, volume: Volume) -> None:
         snapshot = self._captured(set_name, name, volume)
+        await self._pool.flush_mapped_files(volume)
         await zfs("snapshot", *MARKED, snapshot)
         self._known[set_name, name] = snapshot
 
