@@ -16,9 +16,10 @@ from lxdnode.drivers.storage import base_mounted
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.zfs import cli, datasets
 from lxdnode.drivers.storage.zfs.backups import ZfsFormat
+from tests.harness.driver_pools import created_pool
 from tests.harness.requirements import require_zfs
 from tests.harness.versions import ROOT
-from tests.harness.zfs import made, receive_backup, run
+from tests.harness.zfs import made, made_in_zpool, receive_backup, run
 
 pytestmark = pytest.mark.lab
 
@@ -81,6 +82,20 @@ def test_zfs_snapshot_directory_reveals_no_files(tmp_path: Path) -> None:
     paths = f"PYTHONPATH={ROOT}:{os.environ.get('PYTHONPATH', '')}"
     arguments = ("nsenter", "--target", "1", "--mount", "env", paths, sys.executable, "-c", script, tmp_path)
     assert run(*arguments) == ["older []"]
+
+
+@pytest.mark.parametrize("inherited", ["casesensitivity=insensitive", "normalization=formD", "snapdir=visible"])
+async def test_inherited_properties_do_not_change_the_files_of_a_copy(tmp_path: Path, inherited: str) -> None:
+    names = {"README", "readme", "caf\u00e9", "cafe\u0301", os.fsdecode(b"caf\xe9")}
+    async with (
+        created_pool(tmp_path, "plain", "dir", {}) as origin,
+        made_in_zpool(tmp_path, "inherits", "-O", inherited) as pool,
+    ):
+        path = await origin.create_volume(C1)
+        for name in names:
+            (path / name).touch()
+        copy = await pool.copy_volume(C1, C1, origin=origin)
+        assert {file.name for file in copy.iterdir()} == names
 
 
 async def test_snapshot_left_by_crash_is_removed_at_mount(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

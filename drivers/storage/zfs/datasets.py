@@ -47,6 +47,11 @@ _MAX_WRITTEN_BY_CLONING = 64 << 10
 """Upper bound in bytes for the one block that ZFS rewrites in a new clone. A small change can take less than that."""
 _EMPTY_STREAM = 624
 """Bytes of a send stream that has only its first and last record."""
+_EXACT_NAMES = ("-o", "casesensitivity=sensitive", "-o", "normalization=none", "-o", "utf8only=off")
+"""Options of `zfs create` for a file system that accepts any file name and never takes two names for the same.
+
+With the inherited values, a copy from another driver could silently merge two files.
+"""
 _WITH_SNAPSHOTS = "filesystem,volume,snapshot"
 _CANNOT_PROMOTE = re.compile(r"conflicting snapshot|is busy")
 """Matches the errors of `zfs promote` if both datasets have a snapshot of one name, or a snapshot is being sent."""
@@ -84,7 +89,7 @@ class Datasets:
 
     async def create(self, name: str) -> None:
         """Create an empty dataset."""
-        await zfs("create", *MARKED, self.path(name))
+        await zfs("create", *MARKED, *_EXACT_NAMES, self.path(name))
 
     @asynccontextmanager
     async def temporary_snapshots(self, *names: str) -> AsyncIterator[list[str]]:

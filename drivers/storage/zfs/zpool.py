@@ -17,7 +17,7 @@ from lxdnode.drivers.storage.base import DIRECTORIES, loop_file_path
 from lxdnode.drivers.storage.base_recoverable import host_mounts, require_owner_inactive
 from lxdnode.drivers.storage.keys import PREALLOCATE
 from lxdnode.drivers.storage.zfs.cli import BUSY, NONE, destroy, exists, get, is_empty, zfs
-from lxdnode.drivers.storage.zfs.datasets import Datasets
+from lxdnode.drivers.storage.zfs.datasets import KINDS, Datasets
 
 _OWNER_PROPERTY = "lxd-node:pool"
 """Property that holds the state directory and name of the pool that owns a dataset."""
@@ -70,7 +70,7 @@ class ZfsBacking:
         size = ""
         if not await self.is_claimed():
             size = await self._make()
-        await self.create_type_datasets()
+        await self._set_up_type_datasets()
         source = str(self._file) if self._is_loop_backed else self.dataset
         return {"source": source, "size": size or self._config.get("size", ""), "zfs.pool_name": self.dataset}
 
@@ -80,6 +80,14 @@ class ZfsBacking:
         for directory, _mode in DIRECTORIES.values():
             if directory not in existing:
                 await zfs("create", "-p", f"{self.dataset}/{directory}")
+
+    async def _set_up_type_datasets(self) -> None:
+        """Create the parent dataset of each volume type, and keep the volumes from inheriting `snapdir=visible`.
+
+        A visible `.zfs` directory would count as one of a volume's files, which can be neither deleted nor replaced.
+        """
+        await self.create_type_datasets()
+        await zfs("set", "snapdir=hidden", *(f"{self.dataset}/{directory}" for directory in KINDS))
 
     async def _make(self) -> str:
         """Create or adopt the zpool or dataset. Returns the size of the loop file, or "" if there is none."""
@@ -199,7 +207,7 @@ class ZfsBacking:
         if self._is_loop_backed:  # The loop file is deleted with the pool.
             properties[_CREATED_PROPERTY] = "zpool"
         await zfs("set", *(f"{name}={value}" for name, value in properties.items()), self.dataset)
-        await self.create_type_datasets()
+        await self._set_up_type_datasets()
 
     async def release(self) -> None:
         """Delete all volumes, and the zpool, dataset and loop file if they were created for the pool.
