@@ -1,7 +1,9 @@
 """A ZFS pool shares its datasets with administrators and backup tools, and touches only what it has marked."""
 
 import os
-from collections.abc import AsyncIterator
+import subprocess
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -127,3 +129,57 @@ async def test_held_snapshots_of_a_backup_tool_do_not_stop_replication(pool: Zfs
     await pool.free_deleted_space()
     assert not [name for name in everything() if "/images/" in name]
     assert (pool.path(C2) / "note").read_text() == "c"
+
+
+@contextmanager
+def being_sent(snapshot: str) -> Iterator[None]:
+    """Keep a `zfs send` of a snapshot running during the `with` block, and check that it then completes."""
+    with subprocess.Popen(["zfs", "send", snapshot], stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None and process.stdout.read(1)
+        yield
+        assert process.poll() is None, "the whole stream fits into the pipe"
+        process.stdout.read()
+    assert process.returncode == 0
+
+
+async def test_running_send_does_not_stop_replication(pool: Zfs, tmp_path: Path) -> None:
+    (pool.path(C1) / "large").write_bytes(os.urandom(4 * MIB))
+    async with made(tmp_path, "standby") as standby:
+        await replicate([pool, standby], C1, "a", "")
+        received = "lxdn-standby/images/.replica-in.a@replica-in.a"
+        with being_sent(f"{DATASET}@replica-out.a"), being_sent(received):
+            for parent, name in ("ab", "bc"):
+                (pool.path(C1) / "note").write_text(name)
+                assert await replicate([pool, standby], C1, name, parent) < MIB / 4
+                await replicas(pool).prune("out", [name])
+                await replicas(standby).prune("in", [name])
+            await replicas(pool).prune("out")
+            assert not await replicas(pool).sets()
+            await pool.free_deleted_space()
+            await replicas(standby).promote("in", "c", C1)
+            await replicas(standby).prune("in")
+        for freed in pool, standby:
+            await freed.free_deleted_space()
+        assert not [name for name in everything() if "@" in name]
+        assert run("zfs", "list", "-Hr", "-t", "all", "-o", "name", "lxdn-standby/images") == ["lxdn-standby/images"]
+        assert (standby.path(C1) / "note").read_text() == "c"
+
+
+async def test_volumes_are_deleted_during_a_send_and_freed_afterwards(pool: Zfs) -> None:
+    (pool.path(C1) / "large").write_bytes(os.urandom(4 * MIB))
+    await pool.copy_volume(C1, SNAPSHOT)
+    [origin] = [name for name in everything() if "@" in name]
+    with being_sent(origin):
+        await pool.delete_volume(SNAPSHOT)
+        assert await pool.volumes() == [C1]
+    await pool.free_deleted_space()
+    assert [name for name in everything() if name.count("/") > 2] == [DATASET]
+
+    run("zfs", "snapshot", f"{DATASET}@daily")
+    with being_sent(f"{DATASET}@daily"):
+        await pool.delete_volume(C1)
+        assert not await pool.volumes()
+        with pytest.raises(DriverError, match="another program is sending"):
+            await pool.delete()
+    await pool.mount()
+    assert not [name for name in everything() if name.count("/") > 2]

@@ -9,6 +9,7 @@ from lxdnode.drivers.errors import DriverError
 NONE = "-"
 """How `zfs` prints a property that has no value."""
 BUSY = re.compile(r"is busy")
+_SNAPSHOT_IN_USE = re.compile(r"cannot destroy snapshot .*: dataset is busy")
 
 
 async def zfs(*args: str) -> list[list[str]]:
@@ -41,6 +42,45 @@ async def get(dataset: str, *properties: str) -> list[str]:
 async def destroy(*args: str) -> None:
     """Run `zfs destroy`, retrying for a few seconds while the dataset is busy."""
     await retry_while_busy(lambda: zfs("destroy", *args), BUSY)
+
+
+async def release(snapshot: str) -> bool:
+    """Destroy a snapshot as soon as it has no clones or holds. Return False if it is being sent, or is mounted."""
+    try:
+        await zfs("destroy", "-d", snapshot)
+    except DriverError as error:
+        if _SNAPSHOT_IN_USE.search(str(error)):
+            return False
+        raise
+    return True
+
+
+async def destroy_with_snapshots(dataset: str) -> bool:
+    """Destroy a dataset and its snapshots. Return False if one that has to go is being sent, or is mounted.
+
+    That can last for hours, so only a dataset that is busy itself is retried, as by `destroy`.
+    """
+
+    async def attempt() -> bool:
+        try:
+            await zfs("destroy", "-r", dataset)
+        except DriverError as error:
+            if _SNAPSHOT_IN_USE.search(str(error)) or (BUSY.search(str(error)) and await _is_origin_in_use(dataset)):
+                return False
+            raise
+        return True
+
+    return await retry_while_busy(attempt, BUSY)
+
+
+async def _is_origin_in_use(dataset: str) -> bool:
+    """Return whether a dataset is the clone of a released snapshot that is being sent, or is mounted.
+
+    ZFS destroys such a snapshot with its last clone, and reports the clone as busy if it cannot. No property shows
+    that a snapshot is in use, but releasing the snapshot again does, and changes nothing.
+    """
+    [origin] = await get(dataset, "origin")
+    return origin != NONE and await get(origin, "defer_destroy") == ["on"] and not await release(origin)
 
 
 async def roll_back(*args: str) -> None:

@@ -6,9 +6,10 @@ clones have a quota, the origin is instead retired: hidden until they are gone. 
 promoted clone, which its instance can then fill with other data. Dependent datasets are never destroyed, since they may
 be someone else's.
 
-Others can keep a dataset from being destroyed: with a hold, with a clone, or with a snapshot whose name prevents the
-promotion. Such a dataset is set aside under a hidden name until it is free. Rejected: failing, which would let a backup
-tool stop replications, moves and failovers halfway. A deletion that a user requests is refused beforehand instead.
+Others can keep a dataset from being destroyed: with a hold, with a clone, with a snapshot whose name prevents the
+promotion, or by sending or mounting a snapshot. Such a dataset is set aside under a hidden name until it is free.
+Rejected: failing, which would let a backup tool stop replications, moves and failovers halfway. If a hold or a clone is
+in the way, a deletion that a user requests is refused beforehand instead.
 """
 
 import os
@@ -24,9 +25,21 @@ import trio
 
 from lxdnode.drivers.command import run, running
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage.base import DIRECTORIES, Kind
 from lxdnode.drivers.storage.zfs import quotas
-from lxdnode.drivers.storage.zfs.cli import NONE, dataset_of, destroy, get, is_empty, roll_back, send_command, zfs
+from lxdnode.drivers.storage.zfs.cli import (
+    NONE,
+    dataset_of,
+    destroy,
+    destroy_with_snapshots,
+    get,
+    is_empty,
+    release,
+    roll_back,
+    send_command,
+    zfs,
+)
 from lxdnode.drivers.storage.zfs.ownership import MARK, MARKED, Entry, inventory
 
 logger = structlog.get_logger(__name__)
@@ -35,6 +48,8 @@ DESCRIPTION = "lxd-node:description"
 """Property that holds the encoded description of a custom volume or of its snapshot."""
 _TEMPORARY_SNAPSHOT = re.compile(r".*@[0-9a-f]{32}")
 """Tells those of this driver's snapshots that only its clones need from those of replicas."""
+_POSTPONED = "lxd-node:postponed"
+"""Property of a snapshot that could not be released, because another program was sending it or had mounted it."""
 RETIRED = "images/.retired-"
 """Prefix of the deleted datasets that clones still depend on."""
 SET_ASIDE = "images/.kept-"
@@ -57,6 +72,8 @@ _CANNOT_PROMOTE = re.compile(r"conflicting snapshot|is busy")
 """Matches the errors of `zfs promote` if both datasets have a snapshot of one name, or a snapshot is being sent."""
 _delete_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
 """Deletion lock per base dataset. The clone being promoted must not be deleted at the same time."""
+_has_postponed: set[str] = set()
+"""The base datasets that may have `_POSTPONED` snapshots. Listing all snapshots is too slow to do every minute."""
 
 
 @dataclass(frozen=True)
@@ -83,9 +100,13 @@ class Datasets:
         return [name.removeprefix(f"{self.base}/") for [name] in listing if name != self.base]
 
     async def snapshots(self) -> list[str]:
-        """Return the full names of this driver's ZFS snapshots, except those that only await their last clone."""
-        entries = await inventory([self.base], "snapshot", "defer_destroy")
-        return [entry.name for entry in entries if entry.is_own and entry.values["defer_destroy"] == "off"]
+        """Return the full names of this driver's ZFS snapshots, except those that it has released."""
+        return [entry.name for entry in await self._undeferred_snapshots() if _POSTPONED not in entry.values]
+
+    async def _undeferred_snapshots(self) -> list[Entry]:
+        """Return this driver's ZFS snapshots, except those that ZFS destroys with their last clone or hold."""
+        entries = await inventory([self.base], "snapshot", "defer_destroy", _POSTPONED)
+        return [entry for entry in entries if entry.is_own and entry.values["defer_destroy"] == "off"]
 
     async def create(self, name: str) -> None:
         """Create an empty dataset."""
@@ -107,9 +128,20 @@ class Datasets:
                 await self.release_snapshots(snapshots)
 
     async def release_snapshots(self, snapshots: Iterable[str]) -> None:
-        """Destroy snapshots, deferring each until its last clone is deleted."""
+        """Destroy snapshots, deferring each until its last clone is deleted, and until no other program reads it."""
         for snapshot in snapshots:
-            await destroy("-d", snapshot)
+            if not await release(snapshot):
+                await zfs("set", f"{_POSTPONED}=true", snapshot)
+                _has_postponed.add(self.base)
+
+    async def release_postponed_snapshots(self) -> None:
+        """Release the snapshots that another program was reading when `release_snapshots` was called."""
+        if self.base in _has_postponed:
+            _has_postponed.remove(self.base)
+            async with Rollback() as undo, _delete_locks[self.base]:  # A deletion moves snapshots to a clone.
+                undo.add("try again later", _has_postponed.add, self.base)
+                entries = await self._undeferred_snapshots()
+                await self.release_snapshots(entry.name for entry in entries if _POSTPONED in entry.values)
 
     async def clone(self, source: str, target: str) -> None:
         """Clone the current state of a dataset. This is instant and uses no space."""
@@ -155,8 +187,11 @@ class Datasets:
         return "" if origin == NONE else origin
 
     async def release_stale_snapshots(self) -> None:
-        """Release the temporary snapshots that a previous daemon process left behind. The pool must be idle."""
-        left = list(filter(_TEMPORARY_SNAPSHOT.fullmatch, await self.snapshots()))
+        """Release the temporary and postponed snapshots of a previous daemon process. The pool must be idle."""
+        entries = await self._undeferred_snapshots()
+        left = [
+            entry.name for entry in entries if _TEMPORARY_SNAPSHOT.fullmatch(entry.name) or _POSTPONED in entry.values
+        ]
         try:
             await self.release_snapshots(left)
         except DriverError as error:
@@ -212,7 +247,8 @@ class Datasets:
                 return await self._retire(path, newest.name)
             if not await _promote(heirs[0]):
                 return await self._set_aside(path, f"snapshots that {heirs[0]} cannot take over")
-        await destroy("-r", path)
+        if not await destroy_with_snapshots(path):
+            return await self._set_aside(path, "a snapshot that is being sent, or is mounted")
         return dataset_of(own[path].values.get("origin", NONE))
 
     async def _retire(self, path: str, newest: str) -> str:
@@ -289,12 +325,18 @@ class Datasets:
         """Delete this driver's datasets, and the parent dataset of each volume type unless others have added to it.
 
         Raises:
-            DriverError: Others still need one of the datasets. Nothing has been deleted.
+            DriverError: Others still need one of the datasets. Nothing has been deleted, unless they are only
+                reading a snapshot, which does not show in advance.
         """
         names = await self.all()
         await self.check_delete(names)
         for name in names:
             await self.delete(name)
+        if kept := await self.all():
+            raise DriverError(
+                f"Cannot delete {self.path(kept[0])}: another program is sending one of its snapshots, or has mounted "
+                "it. Try again when that program has finished"
+            )
         for name in await self.children():
             if name in KINDS and await is_empty(self.path(name)):
                 await destroy(self.path(name))

@@ -152,6 +152,7 @@ class Zfs(RecoverableDriver):
         await quotas.tighten(self.datasets.base)
 
     async def free_deleted_space(self) -> None:
+        await self.datasets.release_postponed_snapshots()
         await self.datasets.collect(SET_ASIDE)
 
     # Volumes.

@@ -40,7 +40,7 @@ class ZfsReplicas(Replicas):
         """Where this object has created or chosen the snapshot of each (set, name). It may have moved since."""
 
     async def _snapshots(self) -> dict[tuple[str, str], str]:
-        """Return the full name of each copy's snapshot by (set, name), except those that await their last clone."""
+        """Return the full name of each copy's snapshot by (set, name), except those that have been released."""
         matches = map(_SNAPSHOT.fullmatch, await self._datasets.snapshots())
         return {(match[1], match[2]): match[0] for match in matches if match}
 
