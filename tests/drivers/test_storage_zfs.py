@@ -121,6 +121,32 @@ async def test_snapshot_left_by_crash_is_removed_at_mount(tmp_path: Path, monkey
         assert run(*list_all) == ["lxdn-died/containers/c1@daily"]
 
 
+@pytest.mark.parametrize("verb", ["create", "clone"])
+async def test_power_cut_before_the_mark_does_not_block_the_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, verb: str
+) -> None:
+    """ZFS sets the properties of a new dataset in a second transaction."""
+    real = cli.zfs
+
+    async def cut(*arguments: str) -> list[list[str]]:
+        if arguments[0] != verb:
+            return await real(*arguments)
+        await real(verb, *(arguments[-2:] if verb == "clone" else arguments[-1:]))
+        raise DriverError("power cut")
+
+    async with made(tmp_path, "cut") as pool:
+        await pool.create_volume(C1)
+        create = partial(pool.copy_volume, C1, C2) if verb == "clone" else partial(pool.create_volume, C2)
+        with monkeypatch.context() as patch, pytest.raises(DriverError, match="power cut"):
+            patch.setattr(datasets, "zfs", cut)
+            await create()
+        base_mounted._initialized_pools.clear()
+        await pool.mount()
+        left = run("zfs", "list", "-Hr", "-t", "all", "-o", "name", "lxdn-cut/containers")
+        assert left == ["lxdn-cut/containers", "lxdn-cut/containers/c1"]
+        await create()
+
+
 async def test_volumes_without_common_origin_survive_backup(tmp_path: Path) -> None:
     """A non-optimized import creates such volumes."""
     volumes, copies = [SNAPSHOTS[0], C1], {"s0": Volume(Kind.SNAPSHOT, "c2/s0"), "": C2}

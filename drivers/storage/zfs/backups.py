@@ -120,7 +120,7 @@ class ZfsFormat(StreamFormat):
         try:
             for name, volume in volumes.items():
                 await fetch(Subvolume("/", name), partial(receive_one, name))
-                await zfs("clone", *MARKED, snapshots[name], datasets.path(dataset_name(volume)))
+                await datasets.clone_snapshot(snapshots[name], dataset_name(volume))
             await datasets.release_snapshots(snapshots.values())
         finally:
             with trio.CancelScope(shield=True):

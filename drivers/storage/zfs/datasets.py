@@ -54,6 +54,8 @@ RETIRED = "images/.retired-"
 """Prefix of the deleted datasets that clones still depend on."""
 SET_ASIDE = "images/.kept-"
 """Prefix of the deleted datasets that others keep from being destroyed."""
+UNFINISHED = re.compile(r".*/\.new-[0-9a-f]{32}")
+"""Matches the name that a new dataset has until it is marked as ours."""
 KINDS = {directory: kind for kind, (directory, _mode) in DIRECTORIES.items()}
 """The type of the volumes under each parent dataset."""
 _OWN_SETTING = re.compile(rf"(?:{DESCRIPTION}|recordsize)=.*|{MARK}|mountpoint=legacy|canmount=noauto")
@@ -110,7 +112,34 @@ class Datasets:
 
     async def create(self, name: str) -> None:
         """Create an empty dataset."""
-        await zfs("create", *MARKED, *_EXACT_NAMES, self.path(name))
+        await self._add(name, "create", *_EXACT_NAMES)
+
+    async def clone_snapshot(self, snapshot: str, name: str, *assignments: str) -> None:
+        """Create the dataset `name` as a clone of a snapshot, with properties in the form NAME=VALUE."""
+        options = [word for assignment in assignments for word in ("-o", assignment)]
+        await self._add(name, "clone", *options, snapshot)
+
+    async def _add(self, name: str, verb: str, *arguments: str) -> None:
+        """Create a marked dataset with `zfs create` or `zfs clone`.
+
+        Both commands set properties in a second transaction, so a power cut can leave a dataset without the mark. Under
+        its final name, that dataset would pass for someone else's, and block the name.
+        """
+        unfinished = f"{name.rpartition('/')[0]}/.new-{uuid.uuid4().hex}"
+        async with Rollback() as undo:
+            undo.add(f"delete {self.path(unfinished)}", self.delete, unfinished)
+            await zfs(verb, *MARKED, *arguments, self.path(unfinished))
+            await zfs("rename", self.path(unfinished), self.path(name))
+
+    async def delete_unfinished(self) -> None:
+        """Delete the datasets whose creation a crash has interrupted. The pool must be idle. Failures are logged."""
+        for entry in await inventory([self.base], "filesystem", depth=2):
+            if UNFINISHED.fullmatch(entry.name):
+                try:
+                    await zfs("set", MARK, entry.name)
+                    await self.delete(entry.name.removeprefix(f"{self.base}/"))
+                except DriverError as error:
+                    logger.warning("failed to delete an unfinished dataset", dataset=entry.name, error=str(error))
 
     @asynccontextmanager
     async def temporary_snapshots(self, *names: str) -> AsyncIterator[list[str]]:
@@ -147,7 +176,7 @@ class Datasets:
         """Clone the current state of a dataset. This is instant and uses no space."""
         async with self.temporary_snapshots(source) as [snapshot]:
             quota = (await quotas.read(snapshot)).for_copy()
-            await zfs("clone", *MARKED, "-o", quota.assignment, snapshot, self.path(target))
+            await self.clone_snapshot(snapshot, target, quota.assignment)
 
     async def duplicate(self, source: str, target: str, *, rebase: bool = False) -> None:
         """Create a copy that is independent of a dataset, with `zfs send` and `zfs receive`.

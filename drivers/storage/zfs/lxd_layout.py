@@ -14,7 +14,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base_recoverable import DescribeLxdSnapshot, encode_description, unsupported
 from lxdnode.drivers.storage.zfs.cli import dataset_of, destroy, zfs
 from lxdnode.drivers.storage.zfs.datasets import DESCRIPTION, Datasets
-from lxdnode.drivers.storage.zfs.ownership import MARK, MARKED
+from lxdnode.drivers.storage.zfs.ownership import MARK
 
 logger = structlog.get_logger(__name__)
 _UUID = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
@@ -58,13 +58,14 @@ async def convert(datasets: Datasets, describe: DescribeLxdSnapshot) -> None:
             continue
         if match := _SNAPSHOT.fullmatch(name):
             parent, volume, snapshot = match.groups()
-            target, options = datasets.path(f"snapshots/{volume}:{snapshot}"), []
+            target = f"snapshots/{volume}:{snapshot}"
+            assignments = []
             if parent == "custom":
                 clone, description = describe(volume, snapshot, float(created))
-                target = datasets.path(str(clone.path))
-                options = ["-o", f"{DESCRIPTION}={encode_description(description)}"]
-            if target not in clones.split(","):
-                await zfs("clone", *MARKED, *options, datasets.path(name), target)
+                target = str(clone.path)
+                assignments = [f"{DESCRIPTION}={encode_description(description)}"]
+            if datasets.path(target) not in clones.split(","):
+                await datasets.clone_snapshot(datasets.path(name), target, *assignments)
         if match or _CLONE_ORIGIN.fullmatch(name):
             await _release(datasets, datasets.path(name))
     try:

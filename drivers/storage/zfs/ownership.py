@@ -2,7 +2,8 @@
 
 Whatever the driver creates or takes over gets the property `PROPERTY`. Only a value that was set on the object itself
 counts, because children and snapshots inherit the property, and `zfs send -p` takes it along to someone else's copy.
-Rejected: recognizing our objects by their names, which anyone can choose.
+Rejected: recognizing our objects by their names, which anyone can choose. The exception is the random name under which
+a dataset is created (`datasets.UNFINISHED`), because ZFS cannot create and mark a dataset in one transaction.
 """
 
 from collections.abc import Sequence

@@ -140,8 +140,7 @@ class ZfsReplicas(Replicas):
         if (set_name, name) not in await self._received():  # This clone inherits the snapshot from a deleted volume.
             snapshot = await self._snapshot(set_name, name)
             quota = (await quotas.read(snapshot)).for_copy()
-            holder = self._datasets.path(dataset_name(_holder(set_name, name)))
-            await zfs("clone", *MARKED, "-o", quota.assignment, snapshot, holder)
+            await self._datasets.clone_snapshot(snapshot, dataset_name(_holder(set_name, name)), quota.assignment)
 
     async def rename(self, set_name: str, new: str) -> None:
         for (own, name), snapshot in (await self._snapshots()).items():
@@ -155,7 +154,7 @@ class ZfsReplicas(Replicas):
         datasets = self._datasets
         snapshot = await self._snapshot(set_name, name)
         quota = replace((await quotas.read(snapshot)).for_copy(), accepts_any=accepts_any_size)
-        await zfs("clone", *MARKED, "-o", quota.assignment, snapshot, datasets.path(dataset_name(volume)))
+        await datasets.clone_snapshot(snapshot, dataset_name(volume), quota.assignment)
         if not volume.kind.is_snapshot:  # Otherwise the replicated data would not count towards its quota.
             await datasets.promote(dataset_name(volume), lambda path: bool(_DATASET.search(path)))
         await self._pool.activate(volume)
@@ -164,7 +163,7 @@ class ZfsReplicas(Replicas):
     async def opened(self, set_name: str, name: str) -> AsyncIterator[Path]:
         clone = _holder(set_name, uuid.uuid4().hex)
         snapshot = await self._snapshot(set_name, name)
-        await zfs("clone", *MARKED, snapshot, self._datasets.path(dataset_name(clone)))
+        await self._datasets.clone_snapshot(snapshot, dataset_name(clone))
         try:
             await self._pool.activate(clone)
             async with self._pool.mounted(clone) as path:
