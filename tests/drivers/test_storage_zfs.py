@@ -19,7 +19,7 @@ from lxdnode.drivers.storage.zfs.backups import ZfsFormat
 from tests.harness.driver_pools import created_pool
 from tests.harness.requirements import require_zfs
 from tests.harness.versions import ROOT
-from tests.harness.zfs import made, made_in_zpool, receive_backup, run
+from tests.harness.zfs import MIB, fill, made, made_in_zpool, number, receive_backup, run
 
 pytestmark = pytest.mark.lab
 
@@ -145,6 +145,32 @@ async def test_power_cut_before_the_mark_does_not_block_the_name(
         left = run("zfs", "list", "-Hr", "-t", "all", "-o", "name", "lxdn-cut/containers")
         assert left == ["lxdn-cut/containers", "lxdn-cut/containers/c1"]
         await create()
+
+
+@pytest.mark.parametrize("operation", ["delete", "restore"])
+async def test_volume_that_has_filled_the_pool_can_be_deleted_or_restored(tmp_path: Path, operation: str) -> None:
+    """ZFS lets writes overshoot the limit, and then refuses to promote a clone, or to move a dataset."""
+    base = "lxdn-full/pool"
+    async with made_in_zpool(tmp_path, "full") as pool:
+        path = await pool.create_volume(C1)
+        data = os.urandom(MIB)
+        (path / "shared").write_bytes(data)
+        for snapshot in SNAPSHOTS[:2]:
+            await pool.copy_volume(C1, snapshot)
+        run("zfs", "set", "quota=12M", base)
+        fill(path / "filler")
+        assert number(base, "used") > 12 * MIB, "the pool is not over its limit"
+        if operation == "delete":
+            await pool.delete_volume(C1)
+        else:
+            await pool.restore_volume(SNAPSHOTS[0], C1)
+            assert [file.read_bytes() for file in path.iterdir()] == [data]
+        run("zpool", "sync")
+        assert number(base, "used") < 4 * MIB
+        async with pool.mounted(SNAPSHOTS[1]) as files:
+            assert (files / "shared").read_bytes() == data
+        await pool.delete_volumes([C1, *SNAPSHOTS])
+        assert not await pool.datasets.all()
 
 
 async def test_volumes_without_common_origin_survive_backup(tmp_path: Path) -> None:

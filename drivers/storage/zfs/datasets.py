@@ -2,9 +2,9 @@
 
 A clone depends on a snapshot of its origin. So that copies outlive their source, deleting an origin first promotes one
 of its clones, and the snapshot is deleted with the last clone. A promoted clone is charged for the data, so if all
-clones have a quota, the origin is instead retired: hidden until they are gone. Rejected: raising the quota of a
-promoted clone, which its instance can then fill with other data. Dependent datasets are never destroyed, since they may
-be someone else's.
+clones have a quota or the pool is full, the origin is instead retired: hidden until they are gone. Rejected: raising
+the quota of a promoted clone, which its instance can then fill with other data. Dependent datasets are never destroyed,
+since they may be someone else's.
 
 Others can keep a dataset from being destroyed: with a hold, with a clone, with a snapshot whose name prevents the
 promotion, or by sending or mounting a snapshot. Such a dataset is set aside under a hidden name until it is free.
@@ -50,10 +50,10 @@ _TEMPORARY_SNAPSHOT = re.compile(r".*@[0-9a-f]{32}")
 """Tells those of this driver's snapshots that only its clones need from those of replicas."""
 _POSTPONED = "lxd-node:postponed"
 """Property of a snapshot that could not be released, because another program was sending it or had mounted it."""
-RETIRED = "images/.retired-"
-"""Prefix of the deleted datasets that clones still depend on."""
-SET_ASIDE = "images/.kept-"
-"""Prefix of the deleted datasets that others keep from being destroyed."""
+RETIRED = ".retired-"
+"""Name prefix of the deleted datasets that clones still depend on."""
+SET_ASIDE = ".kept-"
+"""Name prefix of the deleted datasets that others keep from being destroyed."""
 UNFINISHED = re.compile(r".*/\.new-[0-9a-f]{32}")
 """Matches the name that a new dataset has until it is marked as ours."""
 KINDS = {directory: kind for kind, (directory, _mode) in DIRECTORIES.items()}
@@ -70,8 +70,11 @@ _EXACT_NAMES = ("-o", "casesensitivity=sensitive", "-o", "normalization=none", "
 With the inherited values, a copy from another driver could silently merge two files.
 """
 _WITH_SNAPSHOTS = "filesystem,volume,snapshot"
-_CANNOT_PROMOTE = re.compile(r"conflicting snapshot|is busy")
-"""Matches the errors of `zfs promote` if both datasets have a snapshot of one name, or a snapshot is being sent."""
+_NO_SPACE = "out of space"
+_CANNOT_PROMOTE = re.compile(f"conflicting snapshot|is busy|{_NO_SPACE}")
+"""Matches the errors of `zfs promote` if both datasets have a snapshot of one name, if a snapshot is being sent, or if
+the pool is full, although a promotion needs no space.
+"""
 _delete_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
 """Deletion lock per base dataset. The clone being promoted must not be deleted at the same time."""
 _has_postponed: set[str] = set()
@@ -248,13 +251,13 @@ class Datasets:
         """Free what nobody needs any more of the `RETIRED` or `SET_ASIDE` datasets."""
         async with _delete_locks[self.base]:
             for name in await self.all():
-                if name.startswith(prefixes):
+                if has_prefix(name, *prefixes):
                     await self._collect(self.path(name))
 
     async def _collect(self, path: str) -> None:
         """Free what nobody needs of a dataset and its origins, if they are deleted already. Failures are logged."""
         try:
-            while path.startswith((self.path(RETIRED), self.path(SET_ASIDE))):
+            while has_prefix(path, RETIRED, SET_ASIDE):
                 path = await self._delete(path)
         except DriverError as error:
             logger.warning("failed to free the space of a deleted volume", dataset=path, error=str(error))
@@ -272,9 +275,10 @@ class Datasets:
             # Promoting a clone of the newest snapshot also moves all older snapshots.
             newest = max(cloned, key=lambda entry: int(entry.values["createtxg"]))
             heirs = [clone for clone in newest.clones if own[clone].values["quota"] == "0"]
-            if not heirs:
+            obstacle = await _promote(heirs[0]) if heirs else _NO_SPACE
+            if obstacle == _NO_SPACE:
                 return await self._retire(path, newest.name)
-            if not await _promote(heirs[0]):
+            if obstacle:
                 return await self._set_aside(path, f"snapshots that {heirs[0]} cannot take over")
         if not await destroy_with_snapshots(path):
             return await self._set_aside(path, "a snapshot that is being sent, or is mounted")
@@ -282,7 +286,7 @@ class Datasets:
 
     async def _retire(self, path: str, newest: str) -> str:
         """Hide a dataset and return its new name. If it is hidden, free all that is newer than snapshot `newest`."""
-        if path.startswith(self.path(RETIRED)):
+        if has_prefix(path, RETIRED):
             await _remove_limits(path)
             await roll_back("-r", newest)
             return NONE
@@ -290,7 +294,7 @@ class Datasets:
 
     async def _set_aside(self, path: str, reason: str) -> str:
         """Hide a dataset with all its snapshots, unless that has been done. Nothing is left for `_collect`."""
-        if not path.startswith(self.path(SET_ASIDE)):
+        if not has_prefix(path, SET_ASIDE):
             hidden = await self._hide(path, SET_ASIDE, path)
             logger.warning("keeping the data of a deleted volume", dataset=path, kept_as=hidden, because_of=reason)
             await _remove_limits(hidden)
@@ -300,7 +304,9 @@ class Datasets:
         """Rename a dataset to a new name with a prefix, and return that. `files` is the dataset or its snapshot."""
         if quotas.IMAGE.fullmatch(path):  # Its new name will not show that it is an image.
             await zfs("set", (await quotas.read(files)).assignment, path)
-        hidden = self.path(f"{prefix}{uuid.uuid4()}")
+        # A full pool refuses to move a dataset to another parent. Only LXD's own parents are left, to be destroyed.
+        parent = path.rpartition("/")[0] if self.kind_of(path) else self.path("images")
+        hidden = f"{parent}/{prefix}{uuid.uuid4()}"
         await zfs("rename", path, hidden)
         return hidden
 
@@ -313,7 +319,7 @@ class Datasets:
         """Charge a clone for the data of its origins, as far back as `is_donor` accepts their full dataset names."""
         async with _delete_locks[self.base]:
             while is_donor(dataset_of((await get(self.path(name), "origin"))[0])):
-                if not await _promote(self.path(name)):
+                if await _promote(self.path(name)):  # An obstacle, which affects only who is charged.
                     break
 
     async def foreign_objects(self, *paths: str) -> list[str]:
@@ -371,9 +377,13 @@ class Datasets:
                 await destroy(self.path(name))
 
     def kind_of(self, path: str) -> Kind | None:
-        """Return the volume type of the dataset or snapshot with the full name `path`, or None if it has none."""
+        """Return the volume type of the dataset or snapshot with the full name `path`, or None if it has none.
+
+        A hidden dataset counts as an image, because it is only an origin now.
+        """
         directory, _, name = path.removeprefix(f"{self.base}/").partition("/")
-        return KINDS.get(directory) if path.startswith(f"{self.base}/") and name else None
+        kind = KINDS.get(directory) if path.startswith(f"{self.base}/") and name else None
+        return Kind.IMAGE if kind and has_prefix(path, RETIRED, SET_ASIDE) else kind
 
     async def rename(self, name: str, new: str) -> None:
         """Rename a dataset within the pool."""
@@ -404,6 +414,11 @@ class Datasets:
         return max(int(used) - exempt, int(referenced) - quota.image, 0)
 
 
+def has_prefix(path: str, *prefixes: str) -> bool:
+    """Return whether the last part of a dataset's name starts with one of some prefixes."""
+    return path.rpartition("/")[2].startswith(prefixes)
+
+
 def _children(entries: Iterable[Entry], parents: Collection[str]) -> list[str]:
     """Describe the child datasets in the inventory of some datasets."""
     return [f"the child dataset {entry.name}" for entry in entries if dataset_of(entry.name) not in parents]
@@ -428,15 +443,15 @@ def _refuse(path: str, obstacles: Collection[str]) -> None:
         )
 
 
-async def _promote(path: str) -> bool:
-    """Let a clone take over the snapshots of its origin. Return False if the snapshots of others prevent that."""
+async def _promote(path: str) -> str:
+    """Let a clone take over the snapshots of its origin. Return "", or the obstacle that `_CANNOT_PROMOTE` finds."""
     try:
         await zfs("promote", path)
     except DriverError as error:
-        if _CANNOT_PROMOTE.search(str(error)):
-            return False
+        if obstacle := _CANNOT_PROMOTE.search(str(error)):
+            return obstacle[0]
         raise
-    return True
+    return ""
 
 
 async def _remove_limits(path: str) -> None:

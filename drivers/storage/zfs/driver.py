@@ -18,7 +18,7 @@ from lxdnode.drivers.storage.base import DIRECTORIES, Capabilities, Kind, Resour
 from lxdnode.drivers.storage.base_recoverable import DescribeLxdSnapshot, RecoverableDriver
 from lxdnode.drivers.storage.zfs import lxd_layout, quotas, streams
 from lxdnode.drivers.storage.zfs.cli import BUSY, NONE, exists, get, sync
-from lxdnode.drivers.storage.zfs.datasets import KINDS, RETIRED, SET_ASIDE, UNFINISHED, Datasets
+from lxdnode.drivers.storage.zfs.datasets import KINDS, RETIRED, SET_ASIDE, UNFINISHED, Datasets, has_prefix
 from lxdnode.drivers.storage.zfs.ownership import MARK
 from lxdnode.drivers.storage.zfs.restore import Restore, finish_replacements
 from lxdnode.drivers.storage.zfs.zpool import ZfsBacking
@@ -347,7 +347,7 @@ def dataset_name(volume: Volume) -> str:
 def _volume_of(name: str) -> Volume | None:
     """Return the volume that a dataset stands for, or None if the dataset is not a volume."""
     directory, slash, own = name.partition("/")
-    if not slash or directory not in KINDS or name.startswith((RETIRED, SET_ASIDE)) or UNFINISHED.fullmatch(name):
+    if not slash or directory not in KINDS or has_prefix(name, RETIRED, SET_ASIDE) or UNFINISHED.fullmatch(name):
         return None
     kind = KINDS[directory]
     return Volume(kind, own.replace(":", "/", 1) if kind is Kind.SNAPSHOT else own)
