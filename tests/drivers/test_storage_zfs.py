@@ -3,13 +3,16 @@
 The conformance suite covers what all drivers share.
 """
 
+import mmap
 import os
 import sys
+import time
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 import pytest
+import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import base_mounted
@@ -96,6 +99,24 @@ async def test_inherited_properties_do_not_change_the_files_of_a_copy(tmp_path: 
             (path / name).touch()
         copy = await pool.copy_volume(C1, C1, origin=origin)
         assert {file.name for file in copy.iterdir()} == names
+
+
+async def test_copy_of_mapped_files_does_not_wait_for_the_periodic_commit(tmp_path: Path) -> None:
+    interval = trio.Path("/sys/module/zfs/parameters/zfs_txg_timeout")
+    default = await interval.read_text()
+    async with made(tmp_path, "mapped") as pool:
+        file = await pool.create_volume(C1) / "file"
+        file.write_bytes(bytes(MIB))
+        await interval.write_text("120")
+        try:
+            run("zpool", "sync")
+            with file.open("r+b") as opened, mmap.mmap(opened.fileno(), 0) as mapping:
+                mapping[:] = os.urandom(MIB)
+            began = time.monotonic()
+            await pool.copy_volume(C1, C2)
+            assert time.monotonic() - began < 60
+        finally:
+            await interval.write_text(default)
 
 
 async def test_snapshot_left_by_crash_is_removed_at_mount(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

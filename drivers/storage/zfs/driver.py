@@ -29,6 +29,8 @@ _NO_SNAPSHOT_AUTOMOUNT = "mntpoint=/dev/null"
 to read files that were deleted from a volume or its origin. `mount -i` skips ZFS's mount helper, which would pass the
 real path.
 """
+_FLUSH_PATIENCE = 0.05
+"""Seconds after which a flush that has not finished is assumed to be waiting for the next transaction."""
 
 
 class Zfs(RecoverableDriver):
@@ -211,9 +213,23 @@ class Zfs(RecoverableDriver):
         Such writes stay in the page cache for half a minute, even after their process has exited. Neither `zfs
         snapshot` nor `zpool sync` looks there.
         """
+
+        async def hurry() -> None:
+            """Commit the transactions that `syncfs` waits for. ZFS would take five seconds, with the guest frozen."""
+            while True:
+                await trio.sleep(_FLUSH_PATIENCE)
+                await sync(self.datasets.base)
+
         path = self.path(volume)
-        if volume.kind in (Kind.CONTAINER, Kind.CUSTOM) and await trio.Path(path).is_mount():
-            await fsutil.sync(path)
+        if volume.kind not in (Kind.CONTAINER, Kind.CUSTOM) or not await trio.Path(path).is_mount():
+            return
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(hurry)
+                await fsutil.sync(path)
+                nursery.cancel_scope.cancel()
+        except ExceptionGroup as group:
+            raise group.exceptions[0] from None
 
     async def _clone(self, source: Volume, target: Volume) -> None:
         await self.flush_mapped_files(source)
