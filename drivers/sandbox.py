@@ -28,7 +28,7 @@ import trio
 
 from lxdnode.drivers import command, syscalls
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.linux import apparmor
+from lxdnode.drivers.linux import acl_aliases, apparmor
 
 Mounts = Mapping[str, Path]
 """Maps paths inside the sandbox, such as `/source`, to host files or directories, which must not be symlinks."""
@@ -61,7 +61,6 @@ _BWRAP = (
     *(arg for right in _CAPABILITIES for arg in ("--cap-add", f"CAP_{right}")),
     *(arg for directory in ("/usr/bin", "/usr/lib", "/usr/lib64") for arg in ("--ro-bind-try", directory, directory)),
     *(arg for link in ("bin", "lib", "lib64") for arg in ("--symlink", f"usr/{link}", f"/{link}")),
-    *("--ro-bind-try", "/etc/xattr.conf", "/etc/xattr.conf"),  # Tells cp which attributes belong to the file system.
 )
 _DENIED = """
     mount umount2 pivot_root chroot open_tree move_mount mount_setattr fsopen fsconfig fsmount fspick setns unshare
@@ -207,6 +206,8 @@ def _sandbox_command(
         for option, trees in (("--ro-bind-fd", reads), ("--bind-fd", writes)):
             for name, path in trees.items():
                 args += [option, add(_open(path)), name]
+        args += ["--file", add(os.memfd_create("xattr.conf")), "/etc/xattr.conf"]
+        os.pwrite(descriptors[-1], acl_aliases.XATTR_CONF, 0)
         args += ["--remount-ro", "/"]  # The root is a tmpfs that uses host memory.
         args += ["--seccomp", add(os.memfd_create("filter")), "--"]
         os.pwrite(descriptors[-1], bpf_filter, 0)

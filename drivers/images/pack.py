@@ -15,12 +15,13 @@ from lxdnode.drivers import sandbox
 from lxdnode.drivers.images import compressors, vm_images
 from lxdnode.drivers.images.metadata import NAME
 from lxdnode.drivers.images.tar_unshift import unshift
+from lxdnode.drivers.linux.acl_aliases import TAR_ATTRIBUTES
 from lxdnode.drivers.linux.idmap import IdMap, to_container
 from lxdnode.drivers.linux.walk import walk_bottom_up
 from lxdnode.drivers.storage.base import is_directory
 
 _BLOCK = 1 << 20
-_OPTIONS = ("--sort=name", "--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
+_OPTIONS = ("--sort=name", "--numeric-owner", *TAR_ATTRIBUTES)
 # Omit tar's PID and the atime and ctime, to keep the output reproducible.
 _REPRODUCIBLE_OPTIONS = ("--format=posix", "--pax-option=exthdr.name=%d/PaxHeaders/%f,delete=atime,delete=ctime")
 # Skip holes, since a 16 TB sparse file is free to create. Later format versions put tar's PID into names.

@@ -14,10 +14,11 @@ import trio
 from lxdnode.drivers import sandbox
 from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.drivers.images import disks
+from lxdnode.drivers.linux.acl_aliases import TAR_ATTRIBUTES
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import BACKUP_YAML, STATE, is_directory
 
-_ATTRIBUTES = ("--numeric-owner", "-p", "--acls", "--xattrs", "--xattrs-include=*")
+_ATTRIBUTES = ("--numeric-owner", "-p", *TAR_ATTRIBUTES)
 _RECORD_SIZE = "--record-size=128K"
 """The most that tar reads or writes at once. With the default of 10 KiB, large files take half as long again."""
 _DEVICES = tuple(f"--exclude={path}" for path in ("dev/*", "./dev/*", "rootfs/dev/*", "./rootfs/dev/*"))

@@ -15,6 +15,7 @@ import trio
 from lxdnode.drivers import sandbox
 from lxdnode.drivers.config import format_size
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.acl_aliases import TAR_ATTRIBUTES
 from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.restic.repository import Consume, Repository, Summary
 
@@ -24,7 +25,7 @@ _MIN_HOLES = 1 << 20
 _MAX_CANDIDATES = 100_000
 _MAX_PATH = 1000
 _MAX_HOLES_TO_READ = 64 << 30
-_OPTIONS = ("--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*", "--no-wildcards", "--no-unquote")
+_OPTIONS = ("--numeric-owner", *TAR_ATTRIBUTES, "--no-wildcards", "--no-unquote")
 _RECORDS = "--record-size=128K"
 
 

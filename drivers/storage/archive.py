@@ -21,6 +21,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images import compressors
 from lxdnode.drivers.images.unpack import detect, is_plain_tar
 from lxdnode.drivers.linux import large_files
+from lxdnode.drivers.linux.acl_aliases import TAR_ATTRIBUTES
 from lxdnode.drivers.storage import tar_transfer
 
 Count = Callable[[int], None]
@@ -30,7 +31,7 @@ Target = Path | int
 INDEX, BACKUP_YAML = "backup/index.yaml", "backup/container/backup.yaml"
 HEADER = "backup/optimized_header.yaml"
 CONTAINER, SNAPSHOTS = "backup/container", "backup/snapshots"
-_ATTRIBUTES = ("--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
+_ATTRIBUTES = ("--numeric-owner", *TAR_ATTRIBUTES)
 LITERAL_NAMES = ("--no-wildcards", "--no-unquote")
 """Makes tar take the following names literally. A snapshot name may contain `*` or a backslash."""
 _DECOMPRESSORS = {"--gzip": compressors.GZIP, "--lzma": ("xz",)} | {

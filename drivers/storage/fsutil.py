@@ -25,15 +25,11 @@ from lxdnode.drivers.linux.directories import open_directory
 from lxdnode.drivers.storage import block_volume_files
 from lxdnode.drivers.storage.base import Freezer, LiveDisk, UndoLog, is_directory
 from lxdnode.drivers.storage.btrfs import subvolumes
-from lxdnode.drivers.storage.rsync import EXACT_TIMES, IN_PLACE, VANISHED, Destination
+from lxdnode.drivers.storage.rsync import EXACT_TIMES, IN_PLACE, LOCAL_FILTERS, VANISHED, Destination
 
 _OPTIONS = ("-a", "-HAX", "--sparse", "--devices", "--delete", "--numeric-ids", "--stderr=all")
 """Without `--stderr=all`, rsync's writer passes its errors to another process, which may be killed before printing
 them.
-"""
-_WITHOUT_ACL_ATTRIBUTES = ("--filter=-x system.*", "--filter=-x trusted.SGI_ACL_*")
-"""XFS also shows each ACL as a `trusted` attribute. Another file system would store that as ordinary data, and a later
-copy to XFS would bring the old ACL back. The first rule is rsync's default, which any other rule turns off.
 """
 _LIST_FIRST = "--no-inc-recursive"
 """Avoids copying a file again that already exists under another hard link."""
@@ -236,7 +232,7 @@ async def _rsync(source: Path, target: Destination, comparison: str, limit: str,
 
 async def _run_rsync(source: Path, target: Destination, comparison: str, limit: str, *extra: str) -> None:
     options = (*_OPTIONS, comparison, *extra, _LIST_FIRST, "--bwlimit", limit or "0", *await target.options())
-    argv = ("rsync", *_WITHOUT_ACL_ATTRIBUTES, *options, "/source/", target.argument)
+    argv = ("rsync", *LOCAL_FILTERS, *options, "/source/", target.argument)
     reads, writes = {"/source": source}, {"/volume": target.volume}
     async with sandbox.running(*argv, name="rsync", reads=reads, writes=writes, allowed=(0, VANISHED), denied=_SLEEP):
         pass

@@ -15,7 +15,7 @@ from typing import Protocol
 import trio
 
 from lxdnode.drivers import sandbox
-from lxdnode.drivers.linux import bulk_pipes
+from lxdnode.drivers.linux import acl_aliases, bulk_pipes
 
 _SENDER = ("-ar", "--devices", "--numeric-ids", "--partial", "--sparse")
 _RECEIVER = ("--server", "-vlogDtpre.iLsfx", "--numeric-ids", "--devices", "--partial", "--sparse")
@@ -24,9 +24,11 @@ EXACT_TIMES = "--modify-window=-1"
 """
 IN_PLACE = ("--inplace", "--delete-before")
 """Options that need no space for two versions. The destination must have no hard links (`prepare_for_rsync`)."""
+LOCAL_FILTERS = ("--filter=-x system.*", acl_aliases.RSYNC_FILTER)
+"""The attributes that `--xattrs` must skip between two local trees, where `--acls` takes care of the ACLs."""
 _FEATURES = {
     "xxhash": ("--checksum-choice=xxh128",),  # LXD's options select MD5, which takes most of the time.
-    "xattrs": ("--xattrs", "--filter=-x security.selinux"),
+    "xattrs": ("--xattrs", "--filter=-x security.selinux", acl_aliases.RSYNC_FILTER),
     "delete": ("--delete",),
     "compress": ("--compress", "--compress-level=2"),
     "links": ("--hard-links",),
@@ -166,7 +168,7 @@ async def is_identical(tree: Path, other: Path, ignored: Collection[str] = ()) -
     Raises:
         DriverError: A tree cannot be read.
     """
-    dry_run = ("rsync", "-aHAXni", "--omit-dir-times", "--numeric-ids", "--delete", EXACT_TIMES)
+    dry_run = ("rsync", "-aHAXni", *LOCAL_FILTERS, "--omit-dir-times", "--numeric-ids", "--delete", EXACT_TIMES)
     for options in ((), ("--checksum",)):  # Most differences show without reading any contents.
         argv = (*dry_run, *options, *(f"--exclude=/{name}" for name in ignored), "/tree/", "/other/")
         differs = False

@@ -7,9 +7,10 @@ from pathlib import Path
 import trio
 
 from lxdnode.drivers import sandbox
+from lxdnode.drivers.linux.acl_aliases import TAR_ATTRIBUTES
 from lxdnode.drivers.linux.bulk_pipes import Blocks
 
-_ATTRIBUTES = ("--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
+_ATTRIBUTES = ("--numeric-owner", *TAR_ATTRIBUTES)
 
 
 async def send(volume: Path) -> AsyncGenerator[bytes, None]:
