@@ -29,6 +29,12 @@ SCRATCH = ".scratch-"
 NO_PROJECT_QUOTAS = "the pool doesn't support quotas unless it is on ext4 or XFS that is mounted with prjquota"
 ContentType = Literal["filesystem", "block", "iso"]
 """What a volume holds: files, one disk, or a read-only disc image. This is independent of its `Kind`."""
+Hook = Callable[[], Awaitable[None]]
+"""Lets the caller of a driver's method act at a certain step."""
+
+
+async def no_hook() -> None:
+    """Do nothing, as the default for a `Hook`."""
 
 
 def loop_file_path(state: Path, pool: str) -> Path:
@@ -476,10 +482,13 @@ class Driver(ABC):
         """
 
     @abstractmethod
-    async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
+    async def restore_volume(self, snapshot: Volume, volume: Volume, *, before_change: Hook = no_hook) -> None:
         """Restore a volume's contents from a snapshot, keeping the volume's configuration.
 
         A crash leaves a partial result, and the call can then be repeated.
+
+        Args:
+            before_change: Called before the volume's files can change. A crash before this call leaves them intact.
 
         Raises:
             RestoreRefused: The call failed without changing any file.

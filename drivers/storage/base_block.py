@@ -19,7 +19,7 @@ from lxdnode.drivers.config import format_size, parse_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import block_volume_files, filesystems, fsutil
-from lxdnode.drivers.storage.base import Driver, Kind, Volume
+from lxdnode.drivers.storage.base import Driver, Hook, Kind, Volume, no_hook
 from lxdnode.drivers.storage.base_mounted import MountingDriver
 from lxdnode.drivers.storage.keys import POOL
 
@@ -148,7 +148,7 @@ class BlockDriver(MountingDriver):
         async with self._replacing(Volume(volume.kind, volume.name, {**volume.config, **config}), volume):
             pass
 
-    async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
+    async def restore_volume(self, snapshot: Volume, volume: Volume, *, before_change: Hook = no_hook) -> None:
         """Restore a volume with the `size` in its configuration, or without one, with the size of the snapshot.
 
         A disk is never shrunk. The volume keeps its file system type, which a file-by-file snapshot may not have.
@@ -158,7 +158,8 @@ class BlockDriver(MountingDriver):
             size = max(size, await self._size(snapshot))
         kind = await self._filesystem_type(volume) if volume in await self._list_volumes() else ""
         config = {"size": str(size), "block.filesystem": kind or await self._filesystem_type(snapshot)}
-        await super().restore_volume(snapshot, Volume(volume.kind, volume.name, {**volume.config, **config}))
+        sized = Volume(volume.kind, volume.name, {**volume.config, **config})
+        await super().restore_volume(snapshot, sized, before_change=before_change)
 
     async def _make_replacement(self, source: Volume, fresh: Volume) -> None:
         """Create `fresh` with the files of `source`, and with its configured `size` and `block.filesystem`."""

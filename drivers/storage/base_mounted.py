@@ -20,7 +20,17 @@ from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.linux import mountinfo
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil, read_only_mount
-from lxdnode.drivers.storage.base import DIRECTORIES, Driver, Freezer, ImageContent, Kind, Volume, restrict_to_root
+from lxdnode.drivers.storage.base import (
+    DIRECTORIES,
+    Driver,
+    Freezer,
+    Hook,
+    ImageContent,
+    Kind,
+    Volume,
+    no_hook,
+    restrict_to_root,
+)
 
 logger = structlog.get_logger(__name__)
 _ALWAYS_MOUNTED = (Kind.CONTAINER, Kind.CUSTOM)
@@ -348,10 +358,11 @@ class MountingDriver(Driver):
                 await fsutil.copy_into_empty(files, path, limit=origin.config.get("rsync.bwlimit", ""), freezer=freezer)
                 await fsutil.sync(path)
 
-    async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
+    async def restore_volume(self, snapshot: Volume, volume: Volume, *, before_change: Hook = no_hook) -> None:
         may_have_swapped = False
         try:
             async with self._replacing(volume, snapshot):
+                await before_change()
                 may_have_swapped = True
         except DriverError as error:
             if may_have_swapped or isinstance(error, RestoreRefused):

@@ -375,7 +375,7 @@ class Restores:
         intent = progress.intent
         if intent.phase == "decided":
             for id, stage in intent.stages.items():
-                await self._volume_snapshots.decide_restore(id, RestoreIntent(stage))
+                await self._volume_snapshots.decide_restore(id, RestoreIntent(stage, must_finish=True))
             for root in intent.replaced:
                 await self._instances.refreshes.decide(root.instance)
             await progress.save(msgspec.structs.replace(intent, phase="committing"))

@@ -4,8 +4,8 @@ Every operation holds the volume's lock. A snapshot that is not in the `created`
 therefore left by a failed operation.
 
 On the host, a snapshot is named by its record's ID. With LXD's `VOLUME/SNAP`, a rename would be one interruptible step
-per snapshot. A failed restore stays pending, because the volume may be partly changed, and no instance starts with it.
-Other snapshots can then be deleted to free space, or restored instead.
+per snapshot. A restore that fails after it may have changed the volume stays pending, and no instance starts with that
+volume. Other snapshots can then be deleted to free space, or restored instead.
 """
 
 import time
@@ -67,11 +67,14 @@ class RestoreIntent(msgspec.Struct):
         snapshot: ID of the snapshot to restore.
         gained: IDs of the snapshots that a refresh adds.
         lost: IDs of the snapshots that a refresh deletes.
+        must_finish: The restore stays pending even if the driver refuses it. Either an attempt may have changed the
+            files, or the volume is being restored together with an instance or other volumes.
     """
 
     snapshot: str
     gained: list[str] = []
     lost: list[str] = []
+    must_finish: bool = False
 
 
 SHIFTS = StateKind("volumes", ShiftIntent)
@@ -208,9 +211,10 @@ class VolumeSnapshots:
         Instances cannot start with the volume until the restore completes.
         """
         await self.check_restore(id, restore, check_idle)
-        is_intact = not is_being_restored(self._node.local_state, id)
+        if superseded := self._node.local_state.get(_RESTORES, id):
+            restore = msgspec.structs.replace(restore, must_finish=superseded.must_finish)
         await self.decide_restore(id, restore)
-        await self._finish_restore(id, requestor, is_intact=is_intact)
+        await self._finish_restore(id, requestor)
 
     async def check_restore(self, id: str, restore: RestoreIntent, check_idle: CheckIdle) -> None:
         """Raise NodeError or DriverError if a locked volume cannot be restored from a snapshot."""
@@ -237,30 +241,31 @@ class VolumeSnapshots:
         """Write the intent record of a restore that has passed `check_restore`. `clean_up` carries it out."""
         await self._node.local_state.put(_RESTORES, id, restore)
 
-    async def _finish_restore(self, id: str, requestor: str, *, is_intact: bool = False) -> None:
+    async def _finish_restore(self, id: str, requestor: str) -> None:
         """Carry out a volume's pending restore, if it has one.
 
         The intent record is kept until the files are restored and the database is updated.
-
-        Args:
-            is_intact: No earlier attempt has changed the files, so the restore is dropped if the driver refuses it.
         """
         if (restore := self._node.local_state.get(_RESTORES, id)) is None:
             return
         try:
-            await self._restore(id, restore, requestor, is_intact)
+            await self._restore(id, restore, requestor)
         except (DriverError, NotFound):
             await self._node.local_state.delete(_RESTORES, id, durably=True)
             raise
         await self._node.local_state.delete(_RESTORES, id, durably=True)
 
-    async def _restore(self, id: str, restore: RestoreIntent, requestor: str, is_intact: bool) -> None:
+    async def _restore(self, id: str, restore: RestoreIntent, requestor: str) -> None:
         driver, volume = self._find(id)
         _restore_source(self._node.store.view(), id, restore)  # For validation only.
+        files = to_driver_snapshot(restore.snapshot)
+        record_change = partial(
+            self._node.local_state.put, _RESTORES, id, msgspec.structs.replace(restore, must_finish=True)
+        )
         try:
-            await driver.restore_volume(to_driver_snapshot(restore.snapshot), to_driver_volume(volume))
+            await driver.restore_volume(files, to_driver_volume(volume), before_change=record_change)
         except DriverError as error:
-            if is_intact and isinstance(error, RestoreRefused):
+            if isinstance(error, RestoreRefused) and not restore.must_finish:
                 raise
             raise NodeError(
                 f"Volume '{volume.name}' may be partly restored and cannot be used until a restore succeeds. "

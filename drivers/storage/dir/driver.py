@@ -27,10 +27,12 @@ from lxdnode.drivers.storage.base import (
     Capabilities,
     Driver,
     Freezer,
+    Hook,
     ImageContent,
     Kind,
     Resources,
     Volume,
+    no_hook,
     restrict_to_root,
 )
 from lxdnode.drivers.storage.usage import Gauge, of_file_system
@@ -244,7 +246,7 @@ class Dir(Driver):
                 f'complete, and storage pool "{self.pool}" has {format_size(free)} free. Free some space first'
             )
 
-    async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
+    async def restore_volume(self, snapshot: Volume, volume: Volume, *, before_change: Hook = no_hook) -> None:
         path = self.path(volume)
         # No volume can have these names.
         fresh = Volume(volume.kind, f".{volume.name}.fresh")
@@ -257,6 +259,7 @@ class Dir(Driver):
             async with Rollback() as undo:
                 await self.copy_volume(snapshot, fresh)
                 undo.add(f"remove {fresh}", self._remove, self.path(fresh))
+                await before_change()
                 await trio.to_thread.run_sync(_replace, path, self.path(fresh), before)
         except (DriverError, OSError) as error:
             await trio.to_thread.run_sync(_undo_half_replacement, path, before)

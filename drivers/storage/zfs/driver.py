@@ -14,7 +14,7 @@ from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.hardware import sysfs
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import block_volume_files, disk_attributes, fsutil
-from lxdnode.drivers.storage.base import DIRECTORIES, Capabilities, Kind, Resources, Volume
+from lxdnode.drivers.storage.base import DIRECTORIES, Capabilities, Hook, Kind, Resources, Volume, no_hook
 from lxdnode.drivers.storage.base_recoverable import DescribeLxdSnapshot, RecoverableDriver
 from lxdnode.drivers.storage.zfs import lxd_layout, quotas, streams
 from lxdnode.drivers.storage.zfs.cli import BUSY, NONE, exists, get, sync
@@ -289,12 +289,13 @@ class Zfs(RecoverableDriver):
         await sync(self.datasets.path(dataset_name(volume)))
         return await self._needed_size(volume, volume.config) > size + min(quotas.OVERSHOOT, size)
 
-    async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
+    async def restore_volume(self, snapshot: Volume, volume: Volume, *, before_change: Hook = no_hook) -> None:
         async def copy_files() -> None:
             await self._expose(volume)
             async with self.mounted(snapshot) as files:
                 await fsutil.restore(files, self.path(volume), ignored=(".zfs",))  # For `snapdir=visible`.
 
+        await before_change()
         name = dataset_name(volume)
         await finish_replacements(self.datasets, only=name)
         if not await self.has_volume(volume):

@@ -9,21 +9,26 @@ from lxdnode.drivers.storage.base import Driver, Volume
 from lxdnode.drivers.storage.btrfs.driver import Btrfs
 from lxdnode.drivers.storage.ceph.driver import Ceph
 from lxdnode.drivers.storage.dir.driver import Dir
-from tests.harness.programs.steps import after, before, flag
+from tests.harness.programs.steps import after, before, flag, held_once
 
 
 def fail_restores() -> None:
-    """Let restores fail, without the promise that the volume is unchanged.
+    """Let restores fail or wait.
 
-    They fail at the beginning while the flag `restore` exists, and at the end while the flag `restored` exists.
+    They fail without the promise that the volume is unchanged: at the beginning while the flag `restore` exists, and at
+    the end while the flag `restored` exists. While the flag `refuse` exists, their copy fails, so the driver refuses
+    them. The flags `copy` and `swapped` hold a restore before its copy and at its end.
     """
 
     async def fail(name: str, *_args: object) -> None:
         if flag(name).exists():
             raise DriverError("the disk has failed")
 
+    hold = held_once(trio.lowlevel.checkpoint, "swapped")
+    Dir.copy_volume = before(held_once(Dir.copy_volume, "copy"), partial(fail, "refuse"))
     Dir.restore_volume = before(Dir.restore_volume, partial(fail, "restore"))
     Dir.restore_volume = after(Dir.restore_volume, partial(fail, "restored"))
+    Dir.restore_volume = after(Dir.restore_volume, lambda *_args: hold())
 
 
 def report_encryption() -> None:

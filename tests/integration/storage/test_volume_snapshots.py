@@ -4,12 +4,13 @@ import json
 import os
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from datetime import datetime, timedelta
 from pathlib import Path
 
 import pytest
 
+from tests.harness.crash.paused_steps import at
 from tests.harness.daemons import ApiError, Cluster, within
 from tests.harness.namespaces import run
 from tests.harness.programs import patched_daemon
@@ -290,6 +291,26 @@ def test_restore_that_cannot_replace_the_volume_leaves_it_unchanged_and_usable(p
     with pool.cluster[2].read_only(pool.path()), pytest.raises(ApiError, match="which are unchanged"):
         pool.api.put(f"{pool.url}/v", {"restore": "older"})
     assert pool.states("v") == ["now", "older", "newer"]
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("pool", ["dir"], indirect=True)
+@pytest.mark.parametrize(("step", "state"), [("copy", "now"), ("swapped", "older")])
+def test_restore_that_is_refused_after_a_crash_is_dropped_only_if_it_has_changed_nothing(
+    pool: Pool, step: str, state: str
+) -> None:
+    member = pool.cluster[2]
+    with at(member, step) as reached, ThreadPoolExecutor() as executor:
+        executor.submit(pool.api.put, f"{pool.url}/v", {"restore": "older"})
+        within(30, "the restore is held", reached.read_text)
+        member.kill()
+    with at(member, "refuse"):
+        offset = len(member.output())
+        member.start().wait_ready()
+        within(60, "the restore is refused", lambda: "which are unchanged" in member.output()[offset:])
+        with pytest.raises(ApiError, match="partly restored") if step == "swapped" else nullcontext():
+            member.post(f"{pool.url}/v/snapshots/newer", {"name": "renamed"})  # This first retries a pending restore.
+    assert pool.states("v") == [state, "older", "newer"]
 
 
 @pytest.mark.release
