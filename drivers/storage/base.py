@@ -14,7 +14,8 @@ from typing import ClassVar, Literal, Protocol
 
 import trio
 
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.config import format_size
+from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.linux import mountinfo
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import block_volume_files
@@ -480,6 +481,13 @@ class Driver(ABC):
             deleted: The snapshots that are deleted afterwards.
             keeps_old: A snapshot keeps the present files, and none of their blocks can be reused.
         """
+
+    def _no_room_to_restore(self, volume: Volume, needed: int, free: int, remedy: str) -> RestoreRefused:
+        """Return the error for a restore whose copy needs more bytes than the pool has free."""
+        return RestoreRefused(
+            f"Cannot replace the files of {volume}: they are kept until a copy of {format_size(needed)} is "
+            f'complete, and storage pool "{self.pool}" has {format_size(free)} free. {remedy}'
+        )
 
     @abstractmethod
     async def restore_volume(self, snapshot: Volume, volume: Volume, *, before_change: Hook = no_hook) -> None:

@@ -49,7 +49,7 @@ class BlockDriver(MountingDriver):
 
     @abstractmethod
     async def _options(self, volume: Volume) -> str:
-        """Return a volume's own mount options, or "" if it has none."""
+        """Return a volume's own mount options, or "" if the pool's default options apply."""
 
     @abstractmethod
     async def _size(self, volume: Volume) -> int:
@@ -108,7 +108,7 @@ class BlockDriver(MountingDriver):
         await filesystems.mount(await self._open(volume), path, f"{own},{options}")
 
     async def _effective_options(self, volume: Volume) -> str:
-        """Return a volume's mount options, or the pool's if it has none."""
+        """Return a volume's own mount options if it has any, and otherwise the pool's default options."""
         return await self._options(volume) or self._setting("volume.block.mount_options")
 
     async def _is_usable(self, volume: Volume) -> bool:

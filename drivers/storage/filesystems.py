@@ -156,7 +156,7 @@ async def copy_blocks(source: Path, target: Path) -> None:
 async def shrink(device: Path, size: int) -> None:
     """Shrink an unmounted ext4 file system to `size` bytes. A failure or a crash can destroy it, so pass only a copy.
 
-    The file system gets a `lost+found` directory if it has none.
+    The check before the shrink creates a `lost+found` directory if that directory is missing.
 
     Raises:
         InvalidSetting: The data does not fit.

@@ -202,7 +202,7 @@ def _with_cluster_address(options: _AutoOptions) -> _AutoOptions:
 
 
 def _with_recommended_driver(options: _AutoOptions, drivers: Drivers) -> _AutoOptions:
-    """Fill in a storage driver that replicates, or raise click.UsageError if the server has none."""
+    """Fill in a storage driver that supports replication, or raise click.UsageError if no such driver is available."""
     driver = options.storage_backend or storage_drivers.recommended(drivers)
     if driver is None:
         raise click.UsageError("--recommended needs the tools of btrfs or ZFS. Run: apt install btrfs-progs")

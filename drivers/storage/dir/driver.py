@@ -15,7 +15,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.command import run
-from lxdnode.drivers.config import format_size, is_true
+from lxdnode.drivers.config import is_true
 from lxdnode.drivers.errors import DriverError, InvalidSetting, RestoreRefused
 from lxdnode.drivers.linux import inode_flags, project_quota
 from lxdnode.drivers.rollback import Rollback
@@ -241,10 +241,7 @@ class Dir(Driver):
             return
         needed = await fsutil.allocated_size(self.path(snapshot))
         if needed > free:
-            raise RestoreRefused(
-                f"Cannot replace the files of {volume}: they are kept until a copy of {format_size(needed)} is "
-                f'complete, and storage pool "{self.pool}" has {format_size(free)} free. Free some space first'
-            )
+            raise self._no_room_to_restore(volume, needed, free, "Free some space first")
 
     async def restore_volume(self, snapshot: Volume, volume: Volume, *, before_change: Hook = no_hook) -> None:
         path = self.path(volume)

@@ -8,7 +8,7 @@ from typing import ClassVar
 
 import trio
 
-from lxdnode.drivers.config import format_size, is_false, parse_size, without_empty
+from lxdnode.drivers.config import is_false, parse_size, without_empty
 from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import filesystems, read_only_mount
@@ -23,6 +23,7 @@ from lxdnode.drivers.storage.usage import Gauge
 
 _STRIPE_KEYS = ("lvm.stripes", "lvm.stripes.size")
 _NO_EXTENTS = re.compile(r"has insufficient free space|Insufficient suitable allocatable extents")
+_MAKE_ROOM = 'delete volumes or snapshots, or extend its volume group ("vgextend")'
 _IDLE_TIMEOUT = 5.0
 """Seconds to wait for the kernel to unmount a stopped container's file systems, or for udev to probe a device."""
 
@@ -128,7 +129,7 @@ class Lvm(BlockDriver, RecoverableDriver):
             if _NO_EXTENTS.search(str(error)):
                 raise DriverError(
                     f'Storage pool "{self.pool}" has no room for another logical volume, which a restore or a shrink '
-                    'needs too: delete volumes or snapshots, or extend its volume group ("vgextend")'
+                    f"needs too: {_MAKE_ROOM}"
                 ) from error
             for gauge in await self.gauges() if self._thin_pool else ():
                 if gauge.fraction >= 1 and (warning := gauge.warning(self.pool)) not in str(error):
@@ -226,7 +227,7 @@ class Lvm(BlockDriver, RecoverableDriver):
     async def _require_idle(self, volume: Volume) -> None:
         device = await self._open(volume)
         deadline = trio.current_time() + _IDLE_TIMEOUT
-        while filesystems.is_in_use(device):
+        while filesystems.is_in_use(device):  # The kernel sends no event when a mount namespace releases a device.
             if trio.current_time() > deadline:
                 raise DriverError(f"{device} is in use. Stop whatever uses it first")
             await trio.sleep(0.1)
@@ -243,11 +244,7 @@ class Lvm(BlockDriver, RecoverableDriver):
         needed = size or await self._size(snapshot)
         space = await self.resources()
         if needed > space.total - space.used:
-            raise RestoreRefused(
-                f"Cannot replace the files of {volume}: they are kept until a copy of {format_size(needed)} is "
-                f'complete, and storage pool "{self.pool}" has {format_size(space.total - space.used)} free. '
-                'Delete volumes or snapshots, or extend its volume group ("vgextend")'
-            )
+            raise self._no_room_to_restore(volume, needed, space.total - space.used, _MAKE_ROOM.capitalize())
 
     @asynccontextmanager
     async def _replacing(self, volume: Volume, source: Volume) -> AsyncIterator[Volume]:

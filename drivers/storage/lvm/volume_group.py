@@ -287,7 +287,7 @@ class VolumeGroup:
             await self._change("lvchange", *options, *(f"{self.name}/{volume}" for volume in volumes))
 
     async def descriptions(self) -> dict[str, str]:
-        """Return the encoded description of each of our logical volumes. It is "" if there is none."""
+        """Return the encoded description of each of our logical volumes, or "" for a volume without a description."""
         rows = await _report("lvs", "lv", "lv_name,lv_tags", self.name)
         return {row["lv_name"]: _tag_value(row["lv_tags"], _DESCRIPTION_TAG) for row in rows if _is_own(row)}
 
@@ -332,7 +332,7 @@ class VolumeGroup:
         return Usage(int(group["vg_size"]) - int(group["vg_free"]), int(group["vg_size"]))
 
     async def thin_pool(self) -> str:
-        """Return the name of our thin pool, or "" if the volume group has none."""
+        """Return the name of our thin pool, or "" if no thin pool in the volume group is ours."""
         return next((entry.name for entry in await self.details() if entry.is_thin_pool and entry.is_own), "")
 
     async def options(self, volume: str) -> str:
