@@ -157,6 +157,21 @@ async def test_restore_by_files_is_complete_or_refused(filesystem: str, tmp_path
         assert run("findmnt", "--noheadings", "--output", "FSTYPE", str(path)).strip() == filesystem
 
 
+async def test_shrink_of_a_plain_volume_keeps_files_that_only_its_journal_lists(tmp_path: Path) -> None:
+    volume = data_volume(64)
+    async with lvm_pool(tmp_path, PLAIN | {"size": "160MiB"}) as pool:
+        path = await pool.create_volume(volume)
+        data = os.urandom(4 * MIB)
+        write_at(path / "committed", 0, data)
+        # Undo what the unmount writes, as if the disk had failed.
+        disk = pool.config["source"]
+        run("cp", disk, f"{disk}.before")
+        await pool.release(volume)
+        run("dd", f"if={disk}.before", f"of={disk}", "bs=1M", "conv=notrunc")
+        await pool.set_quota(volume, 32 * MIB)
+        await assert_on_disk(pool, volume, 32, {"committed": data})
+
+
 async def test_restore_grows_a_smaller_snapshot(tmp_path: Path) -> None:
     async with block_pool("thin", tmp_path) as pool:
         path = await pool.create_volume(data_volume(32))

@@ -267,7 +267,7 @@ async def remount(pool: Driver) -> None:
 # An operation that fails has changed nothing.
 
 
-@pytest.mark.parametrize("case", cases("dir", "btrfs", "zfs", "lvm"))
+@pytest.mark.parametrize("case", cases("dir", "btrfs", "zfs", "lvm", "lvm plain"))
 async def test_operation_in_a_pool_that_fills_leaves_old_or_new_contents(
     case: str, driver: str, tmp_path: Path
 ) -> None:
@@ -275,6 +275,8 @@ async def test_operation_in_a_pool_that_fills_leaves_old_or_new_contents(
         config = {"size": "128MiB", "volume.size": "256MiB"}
         if driver == "dir":
             config = {"source": str(stack.enter_context(mounted_file_system(tmp_path, "ext4", 64 * MIB)) / "pool")}
+        if case == "lvm plain":
+            config = {"size": "256MiB", "volume.size": "64MiB", "lvm.use_thinpool": "false"}
         pool = await stack.enter_async_context(created_pool(tmp_path, "lxdn-small", driver, config))
         expected = await add_volumes(pool)
         other = await stack.enter_async_context(with_same_data(pool, tmp_path))

@@ -5,6 +5,7 @@ import os
 import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 
 from lxdnode.drivers.storage import fsutil
@@ -69,6 +70,14 @@ def encrypted_dataset(directory: Path, zpool: str) -> Iterator[str]:
 @asynccontextmanager
 async def nearly_full(pool: Driver, room: int) -> AsyncIterator[None]:
     """Leave only about `room` bytes of a pool free during the block."""
+    if pool.config.get("lvm.use_thinpool") == "false":  # Its volumes take all their space when they are created.
+        space = await pool.resources()
+        await pool.create_volume(replace(FILLER, config={"size": str(space.total - space.used - room)}))
+        try:
+            yield
+        finally:
+            await pool.delete_volume(FILLER)
+        return
     file = await pool.create_volume(FILLER) / "filler"
     usage = await pool.resources()
     # A file system on a thin volume learns too late that its pool is full, so that pool is filled by its numbers.
