@@ -120,6 +120,28 @@ async def test_foreign_thin_pool_is_not_renamed(tmp_path: Path) -> None:
         assert report("lv_name") == ["archive", "renamed"]
 
 
+async def test_shared_volume_group_is_never_renamed(tmp_path: Path) -> None:
+    async with lvm_pool(tmp_path, SHARED | PLAIN) as pool:
+        run("vgrename", GROUP, "lxdn-renamed")
+        try:
+            with pytest.raises(DriverError, match=r"lvm\.vg_name=lxdn-renamed"):
+                await pool.mount()
+            await Lvm(tmp_path, pool.pool, pool.config | {"lvm.vg_name": "lxdn-renamed"}).mount()
+        finally:
+            run("vgrename", "lxdn-renamed", GROUP, check=False)
+
+
+async def test_pool_is_mounted_beside_the_disk_of_the_same_pool_on_another_host(tmp_path: Path) -> None:
+    """The tag of a volume group names only the state directory and the pool, which are the same on all members."""
+    async with lvm_pool(tmp_path, {"size": "64MiB", "lvm.vg_name": "lxdn-work"} | PLAIN) as pool:
+        for tag in run("vgs", "--noheadings", "--options", "vg_tags", "lxdn-work").strip().split(","):
+            run("vgchange", "--addtag", tag, GROUP)
+        create_inactive("database")
+        await pool.unmount()
+        await pool.mount()
+    assert report("lv_name") == ["database"]
+
+
 async def test_takeover_adopts_only_what_lxd_may_have_created(tmp_path: Path) -> None:
     run("vgchange", "--addtag", "lxd_pool", GROUP)
     for name in ("images_archive", "custom_x", f"images_{'f' * 64}"):

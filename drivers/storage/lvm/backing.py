@@ -227,11 +227,21 @@ class LvmBacking:
         large_files.unlink(self._file)
 
     async def rename(self, thin_pool: str) -> None:
-        """Rename the volume group and its thin pool to match the configuration."""
-        name = await find_by_tag(self._tag)
-        if name and name != self.group.name:
-            await lvm("vgrename", name, self.group.name)
-        if name and thin_pool and not self.is_reused:
+        """Rename the volume group and its thin pool to match the configuration.
+
+        A shared group is never renamed, because other programs, and perhaps /etc/fstab, refer to its name. The disk of
+        another member can have a group with the same tag, so a group is renamed only if no other group has that tag.
+        """
+        names = await find_by_tag(self._tag)
+        if names and self.group.name not in names:
+            if self.is_reused or len(names) > 1:
+                cause = "it is shared with other programs" if self.is_reused else "several groups have its tag"
+                raise DriverError(
+                    f'The volume group of pool "{self._pool}" is not called "{self.group.name}", and cannot be renamed '
+                    f"because {cause}. Set {' or '.join(f'lvm.vg_name={name}' for name in names)}"
+                )
+            await lvm("vgrename", names[0], self.group.name)
+        if names and thin_pool and not self.is_reused:
             await self.group.rename_thin_pool(thin_pool)
 
     # The loop device.

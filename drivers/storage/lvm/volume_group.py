@@ -139,10 +139,10 @@ async def _report(tool: str, kind: str, fields: str, *args: str) -> list[dict[st
     return rows
 
 
-async def find_by_tag(tag: str) -> str:
-    """Return the name of the volume group that has a tag, or "" if there is none."""
+async def find_by_tag(tag: str) -> list[str]:
+    """Return the names of the volume groups that have a tag."""
     groups = await _report("vgs", "vg", "vg_name,vg_tags")
-    return next((str(group["vg_name"]) for group in groups if tag in group["vg_tags"].split(",")), "")
+    return [group["vg_name"] for group in groups if tag in group["vg_tags"].split(",")]
 
 
 async def find_by_device(device: str) -> str:
