@@ -172,6 +172,14 @@ async def test_shrink_of_a_plain_volume_keeps_files_that_only_its_journal_lists(
         await assert_on_disk(pool, volume, 32, {"committed": data})
 
 
+async def test_shrink_returns_the_blocks_beyond_the_new_end_to_the_thin_pool(tmp_path: Path) -> None:
+    volume = data_volume(1024)
+    async with block_pool("thin", tmp_path) as pool:
+        write_spread_files(await pool.create_volume(volume))
+        await pool.set_quota(volume, 200 * MIB)
+        assert (await pool.resources()).used <= 200 * MIB
+
+
 async def test_restore_grows_a_smaller_snapshot(tmp_path: Path) -> None:
     async with block_pool("thin", tmp_path) as pool:
         path = await pool.create_volume(data_volume(32))

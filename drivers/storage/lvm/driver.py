@@ -2,12 +2,13 @@
 
 import re
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import ClassVar
 
 import trio
 
+from lxdnode.drivers.command import run
 from lxdnode.drivers.config import is_false, parse_size, without_empty
 from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.rollback import Rollback
@@ -217,6 +218,9 @@ class Lvm(BlockDriver, RecoverableDriver):
         return await self._group.rounded(size, 1 if self._thin_pool else await self._group.stripes(name_of(volume)))
 
     async def _resize(self, volume: Volume, size: int) -> None:
+        if self._thin_pool and size < await self._size(volume):  # LVM would keep the blocks beyond the end allocated.
+            with suppress(DriverError):  # An existing thin pool can be set to ignore discards.
+                await run("blkdiscard", "--force", "--offset", str(size), await self._open(volume))
         await self._group.resize(name_of(volume), size)
 
     async def _clone(self, source: Volume, target: Volume) -> None:

@@ -94,6 +94,7 @@ ALLOWED_CALLS = {
     "drivers/storage/filesystems.py: run": "a block device, and the top of a volume",
     "drivers/storage/backing_device.py: device.open": "the size of a device that whoever makes the pool has named",
     "drivers/storage/lvm/backing.py: run": "the loop device of a pool's own file",
+    "drivers/storage/lvm/driver.py: run": "a block device",
     "drivers/storage/base_mounted.py: run": "mount and umount of a pool, and the top of a volume",
     "drivers/storage/fsutil.py: os.open": "a directory that goes, by one name below a descriptor, and never a link",
     "drivers/storage/snapshot_keys.py: open": "the time zone of the host",
