@@ -180,6 +180,15 @@ async def test_shrink_returns_the_blocks_beyond_the_new_end_to_the_thin_pool(tmp
         assert (await pool.resources()).used <= 200 * MIB
 
 
+async def test_empty_mount_point_is_not_copied_as_the_volume(tmp_path: Path) -> None:
+    """The mount point is empty for a moment at the end of a shrink, which a profile can start at any time."""
+    volume = data_volume(32)
+    async with block_pool("plain", tmp_path) as pool:
+        run("umount", str(await pool.create_volume(volume)))
+        with pytest.raises(DriverError, match="is not mounted"):
+            await pool.copy_volume(volume, SNAPSHOT)
+
+
 async def test_restore_grows_a_smaller_snapshot(tmp_path: Path) -> None:
     async with block_pool("thin", tmp_path) as pool:
         path = await pool.create_volume(data_volume(32))

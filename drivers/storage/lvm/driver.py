@@ -12,7 +12,7 @@ from lxdnode.drivers.command import run
 from lxdnode.drivers.config import is_false, parse_size, without_empty
 from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import filesystems, read_only_mount
+from lxdnode.drivers.storage import filesystems, fsutil, read_only_mount
 from lxdnode.drivers.storage.base import Capabilities, Resources, Volume
 from lxdnode.drivers.storage.base_block import BlockDriver
 from lxdnode.drivers.storage.base_recoverable import DescribeLxdSnapshot, RecoverableDriver
@@ -142,6 +142,9 @@ class Lvm(BlockDriver, RecoverableDriver):
     @asynccontextmanager
     async def mounted(self, volume: Volume) -> AsyncIterator[Path]:
         async with self._explain_full_pool(), super().mounted(volume) as path:
+            # A shrink does not exclude readers, who would take the bare mount point for an empty volume.
+            if not await trio.to_thread.run_sync(fsutil.is_mount, path):
+                raise DriverError(f"The {volume} is not mounted. If it is being resized, try again afterwards")
             yield path
 
     @asynccontextmanager
