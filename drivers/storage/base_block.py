@@ -10,6 +10,8 @@ mounted only on demand and is never listed as an orphan.
 import os
 import uuid
 from abc import abstractmethod
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import structlog
@@ -129,21 +131,49 @@ class BlockDriver(MountingDriver):
             return
         old = await self._size(volume)
         size = await self._rounded(volume, size)
-        if size >= old:
-            if size > old:
+        if size < old:
+            if not filesystems.can_shrink(await self._filesystem_type(volume)):
+                raise DriverError(
+                    "Only volumes with ext4 can be shrunk. Copy this volume's contents to a smaller volume instead"
+                )
+            await self._resize_by_replacing(volume, size)
+        elif size > old and await self._has_errors(volume):
+            try:
+                await self._resize_by_replacing(volume, size)
+            except DriverError as error:
+                raise DriverError(
+                    f"Cannot grow {volume}: its file system has recorded an error and must be checked first. {error}"
+                ) from error
+        else:
+            await self._grow(volume, size)
+
+    async def _has_errors(self, volume: Volume) -> bool:
+        async with self.mounted(volume):
+            return await filesystems.has_errors(await self._open(volume))
+
+    async def _grow(self, volume: Volume, size: int) -> None:
+        """Grow a volume's device to `size` bytes, and its file system to fill the device.
+
+        After a failure, the device is not shrunk again, because the file system may already use part of the new space.
+        """
+        is_larger = size > await self._size(volume)
+        async with self.mounted(volume) as path:
+            if is_larger:
                 await self._check_size(volume, size)
+                if await filesystems.needs_remount(path):
+                    raise DriverError(
+                        f"Cannot grow {volume}: it is read-only. If its storage pool was full, make room, and restart "
+                        "the instances that use the volume"
+                    )
                 await self._resize(volume, size)
             # Even if the size is unchanged: a daemon may have died between the two steps.
-            async with self.mounted(volume) as path:
-                await filesystems.grow(await self._open(volume), path)
-                if size > old:
-                    await fsutil.sync(path)
-            return
+            await filesystems.grow(await self._open(volume), path)
+            if is_larger:
+                await fsutil.sync(path)
+
+    async def _resize_by_replacing(self, volume: Volume, size: int) -> None:
+        """Replace an unused volume with a checked copy of `size` bytes."""
         kind = await self._filesystem_type(volume)
-        if not filesystems.can_shrink(kind):
-            raise DriverError(
-                "Only volumes with ext4 can be shrunk. Copy this volume's contents to a smaller volume instead"
-            )
         config = {"size": str(size), "block.filesystem": kind, "block.mount_options": await self._options(volume)}
         async with self._replacing(Volume(volume.kind, volume.name, {**volume.config, **config}), volume):
             pass
@@ -191,16 +221,26 @@ class BlockDriver(MountingDriver):
     async def _fit(self, draft: Volume, size: int) -> None:
         """Grow or shrink a draft and its file system to `size` bytes."""
         await self._expose(draft)
-        if not await self.exceeds(draft, size):
-            await self.set_quota(draft, size)
+        if await self.exceeds(draft, size):
+            async with self._repaired(draft) as device:
+                await filesystems.shrink(device, size)
+                await self._resize(draft, size)
+                await filesystems.verify(device)
             return
+        if await self._has_errors(draft):
+            async with self._repaired(draft):
+                pass
+        await self._grow(draft, size)
+
+    @asynccontextmanager
+    async def _repaired(self, draft: Volume) -> AsyncIterator[Path]:
+        """Repair a draft's ext4 file system and yield its unmounted device. No new `lost+found` is left afterwards."""
         async with self.mounted(draft) as path:
             top = await trio.Path(path).stat()
             has_lost_and_found = await trio.to_thread.run_sync(os.path.lexists, path / filesystems.LOST_AND_FOUND)
         device = await self._open(draft)
-        await filesystems.shrink(device, size)
-        await self._resize(draft, size)
-        await filesystems.verify(device)
+        await filesystems.repair(device)
+        yield device
         if not has_lost_and_found:
             async with self.mounted(draft) as path:
                 await filesystems.remove_lost_and_found(path, top)

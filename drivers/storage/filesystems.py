@@ -23,6 +23,9 @@ LOST_AND_FOUND = "lost+found"
 _SECTOR = 512
 _REPAIRED = 1
 """The exit status of `e2fsck` after a successful repair."""
+_EXT4_STATE_OFFSET = 1024 + 0x3A
+"""The position on the device of the field `s_state` in the superblock."""
+_EXT4_ERROR_FLAG = 2
 
 
 @dataclass(frozen=True)
@@ -153,16 +156,33 @@ async def copy_blocks(source: Path, target: Path) -> None:
             raise DriverError(f"Failed to copy {source}: {last_line}")
 
 
+async def has_errors(device: Path) -> bool:
+    """Return whether a device has an ext4 file system that has recorded an error, which prevents an online resize.
+
+    The state is read directly, because `dumpe2fs` can fail on the checksum of a superblock that is in use.
+    """
+    if await kind_of(device) != "ext4":
+        return False
+    async with await trio.open_file(device, "rb") as file:
+        await file.seek(_EXT4_STATE_OFFSET)
+        return bool((await file.read(1))[0] & _EXT4_ERROR_FLAG)
+
+
+async def repair(device: Path) -> None:
+    """Check an unmounted ext4 file system, and make the repairs that are safe. This creates a missing `lost+found`."""
+    async with _checking_writes(device):
+        await run("e2fsck", "-f", "-p", device, allowed=(0, _REPAIRED))
+
+
 async def shrink(device: Path, size: int) -> None:
     """Shrink an unmounted ext4 file system to `size` bytes. A failure or a crash can destroy it, so pass only a copy.
 
-    The check before the shrink creates a `lost+found` directory if that directory is missing.
+    Call `repair` first.
 
     Raises:
         InvalidSetting: The data does not fit.
     """
     async with _checking_writes(device):
-        await run("e2fsck", "-f", "-p", device, allowed=(0, _REPAIRED))
         try:
             await run("resize2fs", device, f"{size // _SECTOR}s")
         except DriverError as error:
@@ -179,7 +199,7 @@ async def verify(device: Path) -> None:
 
 
 async def remove_lost_and_found(path: Path, before: os.stat_result) -> None:
-    """Remove the `lost+found` that `shrink` has added to a mounted file system, unless it has files.
+    """Remove the `lost+found` that `repair` has added to a mounted file system, unless it has files.
 
     Programs such as `initdb` refuse a volume that is not empty.
 

@@ -62,6 +62,12 @@ def device_size(path: Path) -> int:
     return int(run("blockdev", "--getsize64", device))
 
 
+def record_ext4_error(path: Path) -> None:
+    number = path.stat().st_dev
+    name = Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}").resolve().name
+    Path("/sys/fs/ext4", name, "trigger_fs_error").write_text("test")
+
+
 def write_files(path: Path, count: int) -> None:
     """Write files of 4 MiB, each in its own directory."""
     for number in range(count):
@@ -178,6 +184,31 @@ async def test_shrink_returns_the_blocks_beyond_the_new_end_to_the_thin_pool(tmp
         write_spread_files(await pool.create_volume(volume))
         await pool.set_quota(volume, 200 * MIB)
         assert (await pool.resources()).used <= 200 * MIB
+
+
+@pytest.mark.parametrize("kind", ["thin", "plain", "ceph"])
+async def test_volume_grows_although_ext4_has_recorded_an_error(kind: str, tmp_path: Path) -> None:
+    """A full thin pool leaves such a record, and the kernel then refuses to resize the file system."""
+    volume = data_volume(32)
+    async with block_pool(kind, tmp_path) as pool:
+        path = await pool.create_volume(volume)
+        write_at(path / "note", 0, b"kept")
+        record_ext4_error(path)
+        await pool.release(volume)
+        await pool.activate(volume)
+        await pool.set_quota(volume, 64 * MIB)
+        await assert_on_disk(pool, volume, 64, {"note": b"kept"})
+        assert os.statvfs(path).f_blocks * os.statvfs(path).f_frsize > 40 * MIB
+
+
+async def test_failed_file_system_keeps_the_size_of_its_device(tmp_path: Path) -> None:
+    volume = data_volume(320, "xfs")
+    async with block_pool("thin", tmp_path) as pool:
+        path = await pool.create_volume(volume)
+        run("xfs_io", "-x", "-c", "shutdown", str(path))
+        with pytest.raises(DriverError, match="restart the instances"):
+            await pool.set_quota(volume, 400 * MIB)
+        await assert_on_disk(pool, volume, 320, {})
 
 
 async def test_empty_mount_point_is_not_copied_as_the_volume(tmp_path: Path) -> None:

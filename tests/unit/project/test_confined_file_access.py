@@ -91,6 +91,7 @@ ALLOWED_CALLS = {
     "drivers/storage/backing_device.py: run": "the loop device of a pool",
     "drivers/storage/backing_device.py: trio.run_process": "a block device",
     "drivers/storage/filesystems.py: os.open": "a block device",
+    "drivers/storage/filesystems.py: trio.open_file": "a block device",
     "drivers/storage/filesystems.py: run": "a block device, and the top of a volume",
     "drivers/storage/backing_device.py: device.open": "the size of a device that whoever makes the pool has named",
     "drivers/storage/lvm/backing.py: run": "the loop device of a pool's own file",
