@@ -107,6 +107,8 @@ class BlockDriver(MountingDriver):
 
     async def _mount(self, volume: Volume, path: Path, options: str) -> None:
         own = await self._effective_options(volume)
+        if volume.kind is Kind.IMAGE or volume.kind.is_snapshot:  # These are filled even if their volume has `ro`.
+            own += ",rw"
         await filesystems.mount(await self._open(volume), path, f"{own},{options}")
 
     async def _effective_options(self, volume: Volume) -> str:

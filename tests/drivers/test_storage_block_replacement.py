@@ -211,6 +211,19 @@ async def test_failed_file_system_keeps_the_size_of_its_device(tmp_path: Path) -
         await assert_on_disk(pool, volume, 320, {})
 
 
+async def test_volume_that_is_mounted_read_only_can_be_shrunk_and_restored(tmp_path: Path) -> None:
+    async with block_pool("plain", tmp_path) as pool:
+        write_at(await pool.create_volume(data_volume(64)) / "note", 0, b"kept")
+        await pool.copy_volume(data_volume(64), SNAPSHOT)
+        volume = replace(data_volume(32), config={"size": "32MiB", "block.mount_options": "noatime,ro"})
+        await pool.configure_volume(volume)
+        await pool.set_quota(volume, 32 * MIB)
+        await assert_on_disk(pool, volume, 32, {"note": b"kept"})
+        await pool.restore_volume(SNAPSHOT, volume)
+        await assert_on_disk(pool, volume, 32, {"note": b"kept"})
+        assert os.statvfs(pool.path(volume)).f_flag & os.ST_RDONLY
+
+
 async def test_empty_mount_point_is_not_copied_as_the_volume(tmp_path: Path) -> None:
     """The mount point is empty for a moment at the end of a shrink, which a profile can start at any time."""
     volume = data_volume(32)
