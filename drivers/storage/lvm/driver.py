@@ -142,7 +142,7 @@ class Lvm(BlockDriver, RecoverableDriver):
     @asynccontextmanager
     async def mounted(self, volume: Volume) -> AsyncIterator[Path]:
         async with self._explain_full_pool(), super().mounted(volume) as path:
-            # A shrink does not exclude readers, who would take the bare mount point for an empty volume.
+            # A reader without the volume's lock would take the bare mount point for an empty volume.
             if not await trio.to_thread.run_sync(fsutil.is_mount, path):
                 raise DriverError(f"The {volume} is not mounted. If it is being resized, try again afterwards")
             yield path

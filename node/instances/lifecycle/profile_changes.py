@@ -157,7 +157,7 @@ class ProfileChanges:
                 if is_new:
                     await self._apply_to(expand(view, id), self._applied.get(profile), updates.get(id))
                 if is_resized:
-                    await self._root_volumes.resize(id)
+                    await self._root_volumes.resize_for_profile(id)
                 await self._held_allocations.release(id)
             except (DriverError, NodeError) as error:
                 failed.append(f" - {instance.qualified_name}: {error}")

@@ -37,7 +37,7 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage.import_checks import validate_volume
 from lxdnode.node.storage.instance_snapshots import instance_volumes
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.transfer import TarballSource
+from lxdnode.node.storage.transfer import TarballSource, has_fixed_sizes
 
 
 class RootVolumes:
@@ -207,13 +207,28 @@ class RootVolumes:
 
     async def resize(self, id: str) -> None:
         """Apply the current size of an instance's root disk, unless `check_fits` refuses it."""
-        async with self._node.locks.hold_briefly(f"size:{id}"):  # Profile changes do not lock the instance.
+        async with self._node.locks.hold_briefly(f"size:{id}"):  # Most profile changes do not lock the instance.
             instance = expand(self._node.store.view(), id)
             await layout_of(instance.type).check_resize(self._storage, instance)
             await self.apply_quota(instance)
             if (live := self._runner.live(id)) and live.running.alive:
                 await live.announce_disk_size(instance)
             await self.check_fits(instance)  # The instance could write until now.
+
+    async def resize_for_profile(self, id: str) -> None:
+        """Like `resize`, for a caller that does not hold the instance's lock.
+
+        A block device is shrunk by replacing it, which leaves its mount point empty for a moment. That must wait for a
+        move or a backup, which would otherwise copy an empty volume. No device of a running instance is replaced.
+        """
+        pool = expand(self._node.store.view(), id).record.pool
+        if self._runner.live(id) or not has_fixed_sizes(self._storage.driver(pool)):
+            await self.resize(id)
+            return
+        async with self._node.locks.hold_briefly(id):
+            instance = self._node.store.view().get(INSTANCES, id)
+            if instance and instance.member == self._node.member:
+                await self.resize(id)
 
     async def prepare_project_move(self, instance: Expanded, moved: Expanded) -> None:
         """Apply the size that an instance has in its new project, or raise Forbidden if that evades a disk limit."""

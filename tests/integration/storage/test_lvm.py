@@ -10,6 +10,7 @@ import pytest
 from tests.harness.block import loop_device
 from tests.harness.cgroups import cgroups_of
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
+from tests.harness.gated_daemon import closed_gate, install_gate
 from tests.harness.pools import (
     C1,
     check_refresh_of_copy,
@@ -20,6 +21,7 @@ from tests.harness.pools import (
     temporary_pool,
     write,
 )
+from tests.harness.programs import patched_daemon
 from tests.harness.requirements import require_thin_pools
 from tests.harness.servers import PREFIX
 
@@ -85,6 +87,31 @@ def test_root_disk_size_is_enforced_and_can_grow(pool: Daemon, fingerprint: str)
     with pytest.raises(ApiError, match="is in use. Stop whatever uses it"):
         pool.patch(C1, {"devices": {"root": disk | {"size": "300MiB"}}})
     assert run(pool, *fill) == 0
+
+
+@pytest.mark.own_cluster
+def test_shrink_through_a_profile_waits_for_an_export(pool: Daemon, fingerprint: str) -> None:
+    """The mount point is empty while the smaller device is swapped in, so an export must not run beside that."""
+    pool.terminate()
+    pool.program = patched_daemon(install_gate)
+    pool.start().wait_ready()
+    root = {"type": "disk", "path": "/", "pool": "thin", "size": "400MiB"}
+    pool.post("/1.0/profiles", {"name": "sized", "devices": {"root": root}})
+    pool.post(
+        "/1.0/instances", {"name": "c1", "profiles": ["sized"], "source": {"type": "image", "fingerprint": fingerprint}}
+    )
+
+    def is_shrunk() -> bool:
+        return str(400 << 20) not in lv_report(pool.get(POOL)["config"]["lvm.vg_name"], "lv_size")
+
+    with closed_gate(pool.directory, ["tar"]) as reached:
+        pool.request("POST", f"{C1}/backups", {"name": "export"})
+        within(30, "the export has begun", reached.exists)
+        pool.patch("/1.0/profiles/sized", {"devices": {"root": root | {"size": "300MiB"}}})
+        assert not is_shrunk()
+    within(60, "the volume is shrunk after the export", is_shrunk)
+    within(60, "the instance is idle", lambda: pool.delete(C1))
+    pool.delete("/1.0/profiles/sized")
 
 
 @pytest.mark.extension("storage_lvm_mount_options")
