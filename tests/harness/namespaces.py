@@ -92,6 +92,15 @@ class Switch:
         run("ip", "-n", name, "addr", "add", f"{host.address}/24", "dev", "eth0")
         run("ip", "-n", name, "link", "set", "eth0", "up")
 
+    def replace_host(self, number: int) -> None:
+        """Give a host that runs nothing a new namespace, without the links and rules of the old one."""
+        host = self.host(number)
+        mac_address = run("ip", "netns", "exec", host.namespace, "cat", "/sys/class/net/eth0/address").strip()
+        run("ip", "-n", self._name, "link", "del", f"port{number}")
+        run("ip", "netns", "del", host.namespace)
+        self._attach(host, f"port{number}")
+        run("ip", "-n", host.namespace, "link", "set", "eth0", "address", mac_address)  # The others have cached it.
+
     def attach_process(self, pid: int, number: int) -> str:
         """Connect the network namespace of a process to the switch and return its IP address.
 

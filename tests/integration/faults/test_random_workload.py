@@ -5,11 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.chaos.random_workload.runner import Options, Report, run_workload
+from tests.harness.chaos.random_workload.real_cluster import run_workload
+from tests.harness.chaos.random_workload.runner import Options, Report
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-TIMED = ("outage", "evacuate", "fail_over", "replicate", "schedule_snapshots", "schedule_backups")
+TIMED = (
+    *("outage", "evacuate", "fail_over", "force_failover", "replace_member", "replicate"),
+    *("schedule_snapshots", "schedule_backups"),
+)
 """The kinds of operations whose outcome depends on the timing, or on a member that the daemons choose."""
 SEQUENTIAL = Options(operations=90, pairs=0, kills=0, skip=TIMED)
 """Every run with these options has the same steps."""

@@ -11,6 +11,7 @@ from tests.harness.chaos.random_workload.generator import Backup
 from tests.harness.chaos.random_workload.instance_operations import change_state
 from tests.harness.chaos.random_workload.model import (
     Disk,
+    Diverged,
     Effect,
     Item,
     Limits,
@@ -92,6 +93,59 @@ def test_only_overlapping_operations_may_be_reordered(
     stop = replace(change_state(WEB, "stop", True), began=stop_began, ended=4, error=error)
     assert allows(Model([WEB]), [start, stop], [replace(WEB, is_running=True)], is_killed=is_killed) == may_run
     assert allows(Model([WEB]), [start, stop], [WEB], is_killed=is_killed) == (error is None or is_killed)
+
+
+BOTH = OLD | NEW
+WRITTEN = replace(WEB, config={"cluster.failover": "true"}, data=BOTH, snapshots={"s1": Snapshot(NEW)})
+
+
+@pytest.mark.parametrize(
+    ("seen", "set_aside", "removed", "is_right"),
+    [
+        ([replace(WRITTEN, member="m2")], "", "", True),
+        ([replace(WEB, member="m2", data=OLD)], "m2", "", True),
+        ([replace(WEB, member="m2", data=OLD)], "", "", False),
+        ([replace(WRITTEN, member="m2", data=OLD)], "", "", False),
+        ([replace(WEB, member="m2", data=frozenset({"NO-FILES"}))], "m1 m2", "", False),
+        ([replace(WEB, member="m2", data=frozenset({"m1!"}))], "m1 m2", "", False),
+        ([replace(WEB, member="m2", data=OLD)], "", "m1", True),
+        ([], "", "m1", True),
+        ([], "m1 m2", "m2", False),
+        ([replace(WRITTEN, snapshots={})], "", "", False),
+        ([replace(WRITTEN, member="m2", data=BOTH | {"m77"})], "m1 m2", "", False),
+    ],
+    ids=[
+        *("complete", "rest is diverged", "rest is gone", "rest is only in a snapshot", "no files", "damaged"),
+        *("rest was on a removed member", "dropped with its member", "dropped with another member"),
+        *("snapshot is gone", "foreign marker"),
+    ],
+)
+def test_failover_may_lose_only_what_diverged_data_has(
+    seen: list[Item], set_aside: str, removed: str, is_right: bool
+) -> None:
+    model = Model([WRITTEN], removed=removed).in_outage(is_lossy=True)
+    trees = [frozenset(set_aside.split())] if set_aside else []
+    assert bool(model.completed(seen, set_aside=trees)) == is_right
+
+
+@pytest.mark.parametrize("seen", [replace(WEB, member="m2"), replace(WEB, data=frozenset())], ids=["moved", "older"])
+def test_outage_changes_no_unprotected_instance(seen: Item) -> None:
+    assert not Model([WEB]).in_outage(is_lossy=True).completed([seen], set_aside=[BOTH])
+
+
+def test_failover_that_loses_nothing_must_have_all_data() -> None:
+    older = [replace(WEB, member="m2", data=OLD)]
+    assert not Model([WRITTEN]).in_outage(is_lossy=False).completed(older, set_aside=[BOTH])
+
+
+def test_diverged_data_neither_vanishes_nor_appears_by_itself() -> None:
+    entry = Diverged("default", "web-diverged-1", "m2", (), OLD)
+    model = Model([WEB], diverged=(entry,))
+    assert model.with_diverged([entry._replace(data=BOTH)]) == model
+    assert not model.with_diverged([])
+    assert not model.with_diverged([entry._replace(data=NEW)])
+    assert not Model([WEB]).with_diverged([entry])
+    assert Model([WEB]).in_outage(is_lossy=False).with_diverged([entry]) == model
 
 
 def restored(item: Item) -> Item:

@@ -63,15 +63,15 @@ def back_up(g: Generator) -> Operation:
     return Operation(f"back up {one.label}", run, [effect], members=[one.member], number=number)
 
 
-def recorded(listed: dict[str, Any], captures: Sequence[list[Item]]) -> Backup:
-    """Return a new backup as the API lists it, with those of the possible contents that have its volumes."""
+def recorded(listed: dict[str, Any], number: int, captures: Sequence[list[Item]]) -> Backup:
+    """Return an operation's backup as the API lists it, with the possible contents that have its volumes."""
     ids = {(one["pool"], one["name"]): one["id"] for one in listed["volumes"]}
     contents: list[list[Item]] = []
     for items in captures:
         places = {(one.pool, one.name) for one in items if one.kind == "volume" and one.data is not None}
         if (places <= set(ids) if listed["group"] else places == set(ids)) and items not in contents:
             contents.append(items)
-    return Backup(listed["id"], contents, ids, bool(listed["group"]))
+    return Backup(listed["id"], contents, ids, number, bool(listed["group"]))
 
 
 def schedule_backups(g: Generator) -> Operation:
@@ -83,7 +83,7 @@ def schedule_backups(g: Generator) -> Operation:
 
 def delete_backup(g: Generator) -> Operation:
     g.require(len(g.backups) > MOST // 2)
-    id = g.one_of(g.backups)
+    id = g.one_of(g.backups.values()).id
 
     def run(api: Daemon) -> Any:
         g.backups.pop(id, None)
@@ -292,7 +292,8 @@ def restore_file(g: Generator) -> Operation:
 def run_restore_test(g: Generator) -> Operation:
     """Have the daemon test a backup, which may be a scheduled one. The copy must vanish, even after a kill."""
     everything = call(g.site.api, "GET", f"{BACKUPS}?recursion=1&all-projects=true")
-    listed = g.one_of(one for one in everything if one["kind"] == "instance" and g.is_near(one["name"]))
+    candidates = (one for one in everything if one["kind"] == "instance" and g.is_near(one["name"]))
+    listed = g.one_of(candidates, label=lambda one: one["name"])
     g.about.append(listed["name"])
     backup = g.backups.get(listed["id"])
 

@@ -1,49 +1,17 @@
-"""Operations on members and projects: protection, failovers, evacuations, outages, limits and a forced deletion."""
+"""Operations on members and projects: evacuations, limits and a forced deletion."""
 
-import time
+import itertools
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from tests.harness import failover
 from tests.harness.chaos.random_workload.generator import Builder, Generator, request
-from tests.harness.chaos.random_workload.instance_operations import configure
-from tests.harness.chaos.random_workload.model import FAST, LIMITED, MEMBERS, Limits, Model, separated
+from tests.harness.chaos.random_workload.model import LIMITED, MEMBERS, Item, Limits, Model, scatter, separated
 from tests.harness.chaos.random_workload.observer import list_items
 from tests.harness.chaos.random_workload.operation import Operation
-from tests.harness.chaos.random_workload.site import Site, call, limit_keys, until, url
+from tests.harness.chaos.random_workload.site import Site, call, limit_keys
 from tests.harness.daemons import Daemon
-
-_OUTAGE_THRESHOLD = 15
-"""Seconds. With the shortest threshold, a stall of a loaded machine would fence the other members too."""
-_LEASE_RENEWAL = 3
-"""Seconds within which each member's lease gets a new threshold."""
-
-
-def protect(g: Generator) -> Operation:
-    one = g.instance(lambda one: one.pool == FAST)
-    is_on = not one.is_protected or g.chance(0.5)
-    return configure(one, {"cluster.failover": str(is_on).lower(), "cluster.failover.interval": "5"})
-
-
-def replicate(g: Generator) -> Operation:
-    """Replicate now. Beside another operation, this stands for an interval that ends in the middle of it."""
-    one = g.instance(lambda one: one.is_protected)
-    return Operation(f"replicate {one.label}", request("POST", url(one, "/replica"), {}), members=MEMBERS)
-
-
-def fail_over(g: Generator) -> Operation:
-    one = g.instance(lambda one: one.is_protected)
-
-    def effect(model: Model, member: str) -> None:
-        model.move_service(model.find(one), member)
-
-    effects = [partial(effect, member=member) for member in MEMBERS]
-    return Operation(f"fail over {one.label}", request("POST", url(one, "/failover"), {}), effects, members=MEMBERS)
-
-
-def _scatter(model: Model) -> None:
-    model.is_scattered = True
 
 
 def evacuate(g: Generator) -> Operation:
@@ -57,57 +25,13 @@ def evacuate(g: Generator) -> Operation:
     return Operation(
         f"evacuate and restore {path.rpartition('/')[2]}",
         request("POST", f"{path}/state", {"action": "evacuate"}),
-        [_scatter],
-        failed=[_scatter],
+        [scatter],
+        failed=[scatter],
         members=MEMBERS,
         is_alone=True,
         after=restore,
         check=separated,
     )
-
-
-def outage(g: Generator) -> Operation:
-    """Replicate, then leave a daemon dead until its protected instances have failed over."""
-    victim = g.site.members[g.instance(lambda one: one.is_protected).member]
-    api = g.site.members[g.member(victim.name)]
-
-    def listed(status: str = "") -> set[tuple[str, str]]:
-        here = (one for one in call(api, "GET", "/1.0/cluster/failover") if one["location"] == victim.name)
-        return {(one["project"], one["name"]) for one in here if status in ("", one["status"])}
-
-    def run(_api: Daemon) -> dict[str, Any]:
-        for project, name in listed("Protected"):
-            call(api, "POST", f"/1.0/instances/{name}/replica?project={project}")
-        failover.set_threshold(api, _OUTAGE_THRESHOLD)
-        time.sleep(_LEASE_RENEWAL)
-        promised = listed("Protected")
-        victim.kill()
-        try:
-            until(90, lambda: not promised & listed())
-            return {"left": sorted(promised & listed())}
-        finally:
-            victim.start().wait_ready(120)
-
-    def forget_diverged() -> bool:
-        failover.set_threshold(api, failover.PATIENT)
-        failover.discard_diverged(victim)
-        return not failover.diverged_volumes(victim)
-
-    def check(before: Model, after: Model) -> str:
-        left = operation.result["left"]
-        return f"protected instances did not fail over: {left}" if left else separated(before, after)
-
-    operation = Operation(
-        f"outage of {victim.name}",
-        run,
-        [_scatter],
-        failed=[_scatter],
-        is_alone=True,
-        can_be_killed=False,
-        after=forget_diverged,
-        check=check,
-    )
-    return operation
 
 
 def limit_change(site: Site, limits: Limits) -> Operation:
@@ -128,8 +52,9 @@ def set_limits(g: Generator) -> Operation:
 
 
 def delete_project(g: Generator) -> Operation:
-    """Delete the limited project by force, and create it again. A killed daemon may leave all of it or nothing."""
+    """Delete the limited project by force, and create it again. After a kill, it is gone or has all its objects."""
     g.instance(lambda one: one.project == LIMITED)
+    g.require(all(entry.project != LIMITED for entry in g.model.diverged))  # That would become orphaned volumes.
     path = f"/1.0/projects/{LIMITED}"
     count = sum(item.project == LIMITED for item in g.model.items)
     is_set_up = False
@@ -150,16 +75,26 @@ def delete_project(g: Generator) -> Operation:
     def effect(model: Model) -> None:
         model.items = [item for item in model.items if item.project != LIMITED]
 
-    text = f"delete project {LIMITED} by force"
-    return Operation(text, run, [effect], members=MEMBERS, is_alone=True, must_succeed=True, after=set_up_again)
+    def stopped(model: Model, instances: Sequence[Item]) -> None:
+        for one in instances:
+            model.find(one).is_running = False
+
+    running = [one for one in g.model.live("instance") if one.project == LIMITED and one.is_running]
+    subsets = (chosen for size in range(1, len(running) + 1) for chosen in itertools.combinations(running, size))
+    return Operation(
+        f"delete project {LIMITED} by force",
+        run,
+        [effect],
+        torn=[partial(stopped, instances=chosen) for chosen in subsets],
+        members=MEMBERS,
+        is_alone=True,
+        must_succeed=True,
+        after=set_up_again,
+    )
 
 
 WEIGHTS: dict[Builder, float] = {
-    protect: 5,
-    replicate: 3,
-    fail_over: 3,
     evacuate: 1,
-    outage: 0.4,
     set_limits: 1.5,
     delete_project: 0.4,
 }

@@ -9,6 +9,7 @@ from tests.harness.chaos.random_workload.generator import Builder, Generator, ot
 from tests.harness.chaos.random_workload.model import (
     BEFORE_UPDATE,
     POOLS,
+    PROFILE_DISK,
     PROJECTS,
     UNNAMED,
     Disk,
@@ -18,7 +19,7 @@ from tests.harness.chaos.random_workload.model import (
 )
 from tests.harness.chaos.random_workload.observer import ROOT_MARKERS, SUBPATH, marker_size
 from tests.harness.chaos.random_workload.operation import Operation
-from tests.harness.chaos.random_workload.site import IMAGE, SIZE, call, collection, url
+from tests.harness.chaos.random_workload.site import IMAGE, SIZE, call, collection, edit, url
 from tests.harness.daemons import ApiError, Daemon
 
 _DEVICES = ("d0", "d1")
@@ -31,7 +32,7 @@ def launch(g: Generator) -> Operation:
     new = g.new("instance", g.project(), g.pool(), g.member(), "app" if g.chance(0.2) else "")
     body = {
         "name": new.name,
-        "source": g.site.registry.source("app:one") if new.flavor else IMAGE,
+        "source": g.site.application("one") if new.flavor else IMAGE,
         "config": {"healthcheck.command": "sleep 1"} if new.flavor else {},
         "devices": {"root": {"type": "disk", "path": "/", "pool": new.pool, "size": SIZE}},
         "start": True,
@@ -57,16 +58,13 @@ def change_state(one: Item, action: str, force: bool) -> Operation:
         [partial(effect, is_running=action != "stop")],
         failed=[partial(effect, is_running=False)] if action == "restart" else [],
         members=[one.member],
+        needs_quorum=False,
     )
 
 
-def _missing(g: Generator, one: Item) -> list[str]:
-    """Return the disks of an instance whose volumes do not exist, as after the restore of a snapshot."""
-    return [device for device, disk in sorted(one.disks.items()) if not g.model.resolve(one, disk)]
-
-
 def start(g: Generator) -> Operation:
-    return change_state(g.instance(lambda one: not one.is_running and not _missing(g, one)), "start", False)
+    one = g.instance(lambda one: not one.is_running and not g.model.missing_disks(one))
+    return change_state(one, "start", False)
 
 
 def stop(g: Generator) -> Operation:
@@ -97,7 +95,7 @@ def guest_directory(device: str) -> str:
 
 def write(g: Generator) -> Operation:
     """Add or remove a marker from inside the guest, which first lists the names and owners that it sees."""
-    one = g.instance(lambda one: one.is_running and not _missing(g, one))
+    one = g.instance(lambda one: one.is_running and not g.model.missing_disks(one))
     device = g.one_of(["", *sorted(one.disks) * 2])
     names = visible(*mounted_at(g.model, one, device))
     removes = len(names) > 2 and g.chance(0.4)
@@ -136,7 +134,8 @@ def write(g: Generator) -> Operation:
 
 def configure(one: Item, config: dict[str, str]) -> Operation:
     """Return the operation that sets keys of an instance or volume."""
-    return Operation(f"set {one.label} {config}", request("PATCH", url(one), {"config": config}), members=[one.member])
+    text = f"set {one.label} " + " ".join(f"{key}={value}" for key, value in config.items())
+    return Operation(text, request("PATCH", url(one), {"config": config}), members=[one.member])
 
 
 def change_id_map(g: Generator) -> Operation:
@@ -163,11 +162,22 @@ def revert(g: Generator) -> Operation:
     return Operation(f"change and revert {one.label}", run, members=[one.member])
 
 
-def _attach(g: Generator, one: Item, volume: Item) -> Operation:
+def disk_device(name: str, disk: Disk) -> dict[str, dict[str, str]]:
+    """Return the `devices` of a request that attach a disk under a name."""
+    source = f"{disk.volume}/{disk.subpath}".rstrip("/")
+    return {name: {"type": "disk", "pool": disk.pool, "source": source, "path": guest_directory(name)}}
+
+
+def has_free_device(one: Item) -> bool:
+    """Return whether an instance can attach a further volume."""
+    return len(one.disks) < len(_DEVICES)
+
+
+def attachment(g: Generator, one: Item, volume: Item) -> Operation:
+    """Return the operation that attaches a volume to an instance."""
     device = next(name for name in _DEVICES if name not in one.disks)
     disk = Disk(volume.pool, volume.name, SUBPATH if g.chance(0.3) else "")
-    source = f"{disk.volume}/{disk.subpath}".rstrip("/")
-    body = {"devices": {device: {"type": "disk", "pool": disk.pool, "source": source, "path": guest_directory(device)}}}
+    body = {"devices": disk_device(device, disk)}
 
     def effect(model: Model) -> None:
         now = model.find(one)
@@ -179,41 +189,49 @@ def _attach(g: Generator, one: Item, volume: Item) -> Operation:
 
 
 def attach(g: Generator) -> Operation:
-    one = g.instance(lambda one: len(one.disks) < len(_DEVICES))
+    one = g.instance(has_free_device)
     volume = g.one_of(
         volume
         for volume in g.model.live("volume")
-        if (volume.project, volume.member, volume.flavor) == (one.project, one.member, "")
-        and one not in g.model.users(volume)
-        and (g.is_unused(volume) or g.chance(0.15))
+        if (volume.project, volume.member, volume.flavor) == (one.project, one.member, "") and g.is_unused(volume)
     )
     g.about.append(volume.name)
-    return _attach(g, one, volume)
+    return attachment(g, one, volume)
 
 
 def create_and_attach(g: Generator) -> Operation:
-    one = g.instance(lambda one: len(one.disks) < 1 + g.chance(0.3))
+    most = 1 + g.chance(0.3)
+    one = g.instance(lambda one: len(one.disks) < most)
     new = g.new("volume", one.project, one.pool if g.chance(0.85) else g.pool(), one.member)
-    attachment = _attach(g, one, new)
+    attaching = attachment(g, one, new)
 
     def run(api: Daemon) -> Any:
         call(api, "POST", collection(new), {"name": new.name, "config": {"size": SIZE}})
-        return attachment.run(api)
+        return attaching.run(api)
 
     created = [lambda model: model.add(new)]
-    return Operation(f"create and {attachment.text}", run, created, created, members=[one.member], is_alone=True)
+    return Operation(f"create and {attaching.text}", run, created, created, members=[one.member], is_alone=True)
+
+
+def detachment(one: Item, device: str) -> Operation:
+    """Return the operation that removes one of an instance's own disks."""
+
+    def run(api: Daemon) -> Any:
+        return edit(api, url(one), lambda body: body["devices"].pop(device, None))
+
+    effects = [lambda model: model.find(one).disks.pop(device, None)]
+    return Operation(f"detach {device} from {one.label}", run, effects, members=[one.member])
 
 
 def detach(g: Generator) -> Operation:
-    one = g.instance(lambda one: _missing(g, one) or (one.disks and g.chance(0.3)))
-    device = g.one_of(_missing(g, one) or sorted(one.disks))
+    """Remove a disk, usually one whose volume is missing."""
+    is_any = g.chance(0.3)
 
-    def run(api: Daemon) -> Any:
-        body = call(api, "GET", url(one))
-        body["devices"].pop(device, None)
-        return call(api, "PUT", url(one), body)
+    def devices(one: Item) -> list[str]:
+        return [name for name in (sorted(one.disks) if is_any else g.model.missing_disks(one)) if name != PROFILE_DISK]
 
-    return Operation(f"detach {device} from {one.label}", run, members=[one.member], is_alone=True)
+    one = g.instance(devices)
+    return detachment(one, g.one_of(devices(one)))
 
 
 def _rename(model: Model, instance: Item, name: str) -> None:
@@ -330,7 +348,7 @@ def update_image(g: Generator) -> Operation:
     tag = g.one_of(["one", "two", *["bad"] * one.is_running])
     with_volumes = tag == "bad" or g.chance(0.5)
     snapshot = f"{BEFORE_UPDATE}{UNNAMED}{g.number()}"
-    volumes = len(_DEVICES) if with_volumes else 0
+    volumes = len([*_DEVICES, PROFILE_DISK]) if with_volumes else 0
 
     def prepared(model: Model, count: int = volumes) -> None:
         now = model.find(one)
@@ -342,7 +360,7 @@ def update_image(g: Generator) -> Operation:
             prepared(model)
             model.find(one).data = frozenset()
 
-    body = {"reference": f"{g.site.registry.address}/app:{tag}", "rollback_volumes": with_volumes}
+    body = {"reference": f"{g.site.registry}/app:{tag}", "rollback_volumes": with_volumes}
     operation = Operation(
         f"update {one.label} to {tag} volumes={with_volumes}",
         request("POST", url(one, "/update"), body),

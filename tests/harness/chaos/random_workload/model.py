@@ -3,9 +3,11 @@
 The data of an instance or volume is a set of markers: files whose names determine their content.
 """
 
+import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 from typing import Literal, NamedTuple, TypeVar
 
 MEMBERS = ("m1", "m2", "m3")
@@ -18,10 +20,17 @@ PROJECTS = ("default", LIMITED)
 SCHEDULED = "auto-"
 BEFORE_RESTORE = "before-restore-"
 BEFORE_UPDATE = "update-"
+DIVERGED = "-diverged-"
+"""Part of the names of the volumes that a failover has left behind."""
+PROFILE = "extra"
+"""The profile that the workload edits. Each project has one."""
+PROFILE_DISK = "dp"
 UNNAMED = "?"
 """Follows the prefix of a snapshot that the daemon names, until that name has been seen."""
 _UNMODELLED = (SCHEDULED, BEFORE_RESTORE)
 """Prefixes of the snapshots that may exist beside the model's. A restore that was rolled back may leave its own."""
+_MARKER = re.compile(r"(\w+/)?m\d+")
+"""Matches a marker that is not damaged."""
 
 Kind = Literal["instance", "volume"]
 Markers = frozenset[str]
@@ -63,6 +72,16 @@ class Tree(NamedTuple):
     data: tuple[str, ...]
 
 
+class Diverged(NamedTuple):
+    """An entry in the list of diverged data, with the markers of the instance, its snapshots and its volumes."""
+
+    project: str
+    name: str
+    member: str
+    volumes: tuple[str, ...]
+    data: Markers
+
+
 class Limits(NamedTuple):
     """The limits of the project `LIMITED`. `objects` counts those in the pool `FAST`, which all have the same size."""
 
@@ -82,7 +101,10 @@ class Item:
         id: Stays through renames, moves and the trash. The API does not show the daemon's own.
         moves: How often a volume was moved without an instance. For backups, it is a new volume after each.
         unmodelled: The names of its snapshots with an `_UNMODELLED` prefix that the model has not asked for.
-        disks: Like `config` and `unmodelled`, these are not compared but adopted from the cluster after each step.
+        disks: Like `config`, `has_profile` and `unmodelled`, these are not compared but adopted from the cluster after
+            each step. The disks and the configuration include those of the profiles.
+        has_profile: It uses the profile `PROFILE`.
+        former: The markers that it has had after earlier steps, which a failover can bring back.
     """
 
     kind: Kind
@@ -101,6 +123,8 @@ class Item:
     unmodelled: frozenset[str] = frozenset()
     disks: dict[str, Disk] = field(default_factory=dict)
     config: Mapping[str, str] = field(default_factory=dict)
+    has_profile: bool = False
+    former: Markers = field(default=frozenset(), compare=False)
 
     def __str__(self) -> str:
         def show(data: Markers | None) -> str:
@@ -124,6 +148,11 @@ class Item:
         return self.data
 
     @property
+    def all_markers(self) -> Markers:
+        """The markers of the item and of its snapshots."""
+        return self.markers.union(*(snapshot.data or () for snapshot in self.snapshots.values()))
+
+    @property
     def is_protected(self) -> bool:
         return self.config.get("cluster.failover") == "true"
 
@@ -143,19 +172,32 @@ class Item:
         if seen.data not in (None, self.data) or (checks_power and self.is_running != seen.is_running):
             return None
         result = replace(self.copy(), member=seen.member, entry=seen.entry, is_running=seen.is_running)
+        result.former = self.former | self.all_markers
         if self.is_trashed:  # The trash shows only the number of snapshots.
             result.unmodelled = frozenset(list(seen.snapshots)[len(self.snapshots) :])
             return result if len(seen.snapshots) >= len(self.snapshots) else None
-        named = self._named_snapshots(seen)
+        named = self.named_snapshots(seen)
         result.unmodelled = frozenset(seen.snapshots.keys() - named.keys())
         if not all(name.startswith(_UNMODELLED) for name in result.unmodelled):
             return None
         if not all(name in seen.snapshots and seen.snapshots[name].data in (None, named[name].data) for name in named):
             return None
         result.snapshots = {name: Snapshot(one.data, seen.snapshots[name].disks) for name, one in named.items()}
-        return replace(result, disks=dict(seen.disks), config=seen.config)
+        return replace(result, disks=dict(seen.disks), config=seen.config, has_profile=seen.has_profile)
 
-    def _named_snapshots(self, seen: "Item") -> dict[str, Snapshot]:
+    def rolled_back(self, seen: "Item") -> "Item":
+        """Return this item as a failover has left it: with the data that was seen, and without the lost snapshots."""
+        if self.is_trashed or seen.is_trashed:
+            return self
+        snapshots = {
+            name: snapshot if seen.snapshots[name].data is None else seen.snapshots[name]
+            for name, snapshot in self.named_snapshots(seen).items()
+            if name in seen.snapshots
+        }
+        return replace(self, data=seen.data, snapshots=snapshots)
+
+    def named_snapshots(self, seen: "Item") -> dict[str, Snapshot]:
+        """Return the snapshots under the names that were seen for those that the daemon has named."""
         new = sorted(seen.snapshots.keys() - self.snapshots.keys() - self.unmodelled)
         named: dict[str, Snapshot] = {}
         for name, snapshot in self.snapshots.items():
@@ -165,6 +207,28 @@ class Item:
         return named
 
 
+class _Leeway(Enum):
+    """How far an item may differ from the model. Each value includes the ones before it."""
+
+    NONE = auto()
+    MOVED = auto()
+    ROLLED_BACK = auto()
+
+
+class Outage(NamedTuple):
+    """Faults in a step, after which protected instances may have failed over.
+
+    Attributes:
+        is_lossy: A failover may have started an older copy. What that copy lacks must be in diverged data.
+        protected: The IDs of the items that could fail over before the step.
+        markers: All markers of each item before the step, by its ID.
+    """
+
+    is_lossy: bool
+    protected: frozenset[int]
+    markers: Mapping[int, Markers]
+
+
 @dataclass
 class Model:
     """The state of the cluster.
@@ -172,17 +236,40 @@ class Model:
     Attributes:
         items: Those in the trash are in the order of their deletion.
         captured: What the backups of this step contain, by operation number: the object, followed by its volumes.
-        is_scattered: An evacuation or an outage may have moved any instance, with its volumes.
+        diverged: The diverged data, each entry with the markers that no item has.
+        is_scattered: An evacuation may have moved any instance, with its volumes.
+        removed: A member that has been removed by force. Its items are gone, unless they have failed over.
     """
 
     items: list[Item] = field(default_factory=list)
     limits: Limits = field(default_factory=Limits)
     captured: dict[int, list[Item]] = field(default_factory=dict)
+    diverged: tuple[Diverged, ...] = ()
     is_scattered: bool = False
+    outage: Outage | None = None
+    removed: str = ""
 
     def copy(self) -> "Model":
         """Return a copy that shares nothing mutable."""
         return replace(self, items=[item.copy() for item in self.items], captured=dict(self.captured))
+
+    @property
+    def markers(self) -> Markers:
+        """All markers that the cluster must still have."""
+        return Markers().union(*(item.all_markers for item in self.items), *(entry.data for entry in self.diverged))
+
+    @property
+    def is_lossy(self) -> bool:
+        return self.outage is not None and self.outage.is_lossy
+
+    def in_outage(self, *, is_lossy: bool) -> "Model":
+        """Return this model at the beginning of a step with an `Outage`."""
+        protected = frozenset(item.id for item in self.protected())
+        return replace(self, outage=Outage(is_lossy, protected, {item.id: item.all_markers for item in self.items}))
+
+    def protected(self) -> list[Item]:
+        """Return the instances that ask for failover, and what would fail over with them."""
+        return [item for one in self.live("instance") if one.is_protected for item in self.service(one)]
 
     def live(self, kind: Kind) -> list[Item]:
         """Return the instances or volumes that are not in the trash."""
@@ -232,10 +319,15 @@ class Model:
     def remove(self, item: Item) -> None:
         self.items = [one for one in self.items if one is not item]
 
+    def put_into_trash(self, item: Item) -> None:
+        self.remove(item)
+        self.items.append(replace(item, is_trashed=True, is_running=False))
+
     def move(self, instance: Item, project: str, member: str) -> None:
         """Move an instance with its volumes, which no other instance may need and whose names must be free there.
 
-        A volume that several instances attach may exist once per member. An unprotected one then uses the target's.
+        A volume that several instances or a profile attach may exist once per member. An unprotected instance then
+        uses the target's.
         """
         if (project, member) == (instance.project, instance.member):
             return
@@ -243,8 +335,9 @@ class Model:
         volumes = []
         for volume in self.attached(instance):
             is_shared = len(self.users(volume)) > 1
+            is_in_profile = instance.disks.get(PROFILE_DISK) == Disk(volume.pool, volume.name)
             if self.volume(project, volume.pool, volume.name, member):
-                need(is_shared and project == instance.project and not instance.is_protected)
+                need((is_shared or is_in_profile) and project == instance.project and not instance.is_protected)
             else:
                 need(not is_shared)
                 volumes.append(volume)
@@ -252,17 +345,25 @@ class Model:
             item.project = project
             item.member = member
 
-    def move_service(self, instance: Item, member: str) -> None:
-        """Move an instance with its volumes, the other users of those, their volumes, and so on."""
-        if member == instance.member:
-            return
+    def service(self, instance: Item) -> list[Item]:
+        """Return an instance with its volumes, the other users of those, their volumes, and so on."""
         service = [instance]
         for item in service:
             linked = self.attached(item) if item.kind == "instance" else self.users(item)
             service.extend([one for one in linked if one not in service])
-        for item in service:
+        return service
+
+    def move_service(self, instance: Item, member: str) -> None:
+        """Move the `service` of an instance."""
+        if member == instance.member:
+            return
+        for item in self.service(instance):
             need(item.kind == "instance" or not self.volume(item.project, item.pool, item.name, member))
             item.member = member
+
+    def missing_disks(self, instance: Item) -> list[str]:
+        """Return the disks of an instance whose volumes do not exist, as after the restore of a snapshot."""
+        return [device for device, disk in sorted(instance.disks.items()) if not self.resolve(instance, disk)]
 
     def usage(self) -> Limits:
         """Return what counts towards the limits."""
@@ -279,24 +380,104 @@ class Model:
         for item in entries[max(self.limits.objects - self.usage().objects - borrowed, 0) :]:
             self.remove(item)
 
-    def completed(self, seen: Iterable[Item], *, checks_power: bool = True) -> "Model | None":
-        """Return this model with what only the cluster knows, or None if the items that were seen contradict it."""
+    def completed(
+        self, seen: Iterable[Item], *, checks_power: bool = True, set_aside: Collection[Markers] = ()
+    ) -> "Model | None":
+        """Return this model with what only the cluster knows, or None if the items that were seen contradict it.
+
+        Args:
+            set_aside: The markers of each tree that was seen in diverged data.
+        """
         left = list(seen)
-        if len(left) != len(self.items):
+        if len(left) != len(self.items) and not self.removed:
             return None
-        items = list(self.items)
-        waiting = sorted(range(len(items)), key=lambda index: (not items[index].entry, not items[index].member))
-        for is_moved in (False, True) if self.is_scattered else (False,):
-            for index in list(waiting):
-                item = items[index]
-                wanted = replace(item, member="") if is_moved and not item.is_trashed else item
+        # The step itself may have switched protection on, which only the observation shows.
+        protected = [*self.protected(), *Model(left).protected()] if self.outage else []
+        order = sorted(range(len(self.items)), key=lambda at: (not self.items[at].entry, not self.items[at].member))
+        matches: dict[int, Item] = {}
+        # Volumes on different members can have one name, so the closest matches are made first.
+        for leeway in list(_Leeway)[: 1 + (self.is_scattered or bool(self.outage)) + self.is_lossy]:
+            for index in (index for index in order if index not in matches):
+                item = self.items[index]
                 for other in left:
-                    if match := wanted.completed(other, checks_power=checks_power):
-                        items[index] = match
-                        waiting.remove(index)
+                    is_protected = item in protected or other in protected or self._was_protected(item)
+                    wanted = self._expected(item, other, leeway, is_protected, set_aside)
+                    if match := wanted and wanted.completed(other, checks_power=checks_power):
+                        matches[index] = match
                         left.remove(other)
                         break
-        return None if waiting else replace(self, items=items, is_scattered=False)
+        if left or any(index not in matches and self.items[index].member != self.removed for index in order):
+            return None
+        return replace(self, items=[matches[index] for index in sorted(matches)])
+
+    def _was_protected(self, item: Item) -> bool:
+        return self.outage is not None and item.id in self.outage.protected
+
+    def _has_new_data(self, item: Item) -> bool:
+        """Return whether an outage's step has given an item data, which may be a copy of what has just failed over."""
+        return self.outage is not None and self.outage.markers.get(item.id) != item.all_markers
+
+    def _expected(
+        self, item: Item, seen: Item, leeway: _Leeway, is_protected: bool, set_aside: Collection[Markers]
+    ) -> Item | None:
+        """Return what an item may have become if it is `seen` now, or None if that would be a loss of data."""
+        if leeway is _Leeway.NONE:
+            return item
+        may_move = is_protected or (self.is_scattered and not item.is_trashed)
+        moved = replace(item, member="" if may_move else item.member)
+        if self.missing_disks(item):
+            moved.is_running = item.is_running and seen.is_running  # It cannot start again after a fault.
+        if leeway is _Leeway.MOVED:
+            return moved
+        if not (is_protected or self._has_new_data(item)):
+            return None
+        older = moved.rolled_back(seen)
+        if not self._has_new_data(item) and not older.all_markers <= item.former | item.all_markers:
+            return None
+        pairs = [(item.data, older.data)]
+        for name, snapshot in item.named_snapshots(seen).items():
+            pairs.append((snapshot.data, older.snapshots[name].data if name in older.snapshots else None))
+        is_excused = is_protected and item.member == self.removed
+        return older if all(_may_replace(*pair, set_aside, is_excused) for pair in pairs) else None
+
+    def with_older_trees(self, found: Counter[Tree], set_aside: Collection[Markers]) -> "Model":
+        """Return a lossy model with the data that the unnamed trees really have, if diverged data has the rest.
+
+        These are the trees in the trash and the snapshots of volumes. They can be made after the failover.
+        """
+        lacking = self.trees - found
+        spare = list((found - self.trees).elements())
+
+        def older(item: Item, data: Markers | None) -> Markers | None:
+            wanted = Tree(item.member, item.pool, item.kind, tuple(sorted(data or ())))
+            is_excused = bool(self.removed) and self._was_protected(item)
+            for tree in spare if lacking[wanted] else ():
+                if tree[:3] == wanted[:3] and _may_replace(data, frozenset(tree.data), set_aside, is_excused):
+                    lacking[wanted] -= 1
+                    spare.remove(tree)
+                    return frozenset(tree.data)
+            return data
+
+        model = self.copy()
+        for item in (item for item in model.items if self._was_protected(item) or self._has_new_data(item)):
+            if item.is_trashed:
+                item.data = older(item, item.data)
+            if item.is_trashed or item.kind == "volume":
+                item.snapshots = {
+                    name: one._replace(data=older(item, one.data)) for name, one in item.snapshots.items()
+                }
+        return model
+
+    def with_diverged(self, seen: Sequence[Diverged]) -> "Model | None":
+        """Return this model at rest with the diverged data that was seen, or None if any has vanished or appeared."""
+        in_items = replace(self, diverged=()).markers
+        present = in_items.union(*(entry.data for entry in seen))
+        if any(entry.member != self.removed and not entry.data <= present for entry in self.diverged):
+            return None
+        if not self.outage and not {entry.name for entry in seen} <= {entry.name for entry in self.diverged}:
+            return None
+        diverged = tuple(entry._replace(data=entry.data - in_items) for entry in seen)
+        return replace(self, diverged=diverged, is_scattered=False, outage=None, removed="")
 
     @property
     def trees(self) -> Counter[Tree]:
@@ -316,12 +497,28 @@ class Model:
         return lost, [str(tree) for tree in found - wanted if tree[:3] in spare - unmodelled]
 
 
+def _may_replace(new: Markers | None, old: Markers | None, set_aside: Collection[Markers], is_excused: bool) -> bool:
+    """Return whether a failover may replace a tree with an `old` one, or drop it if that is None.
+
+    A tree of diverged data must have what is lost, unless the loss `is_excused` because its host is gone.
+    """
+    if old == new:
+        return True
+    lost = Markers(new or ()) - Markers(old or ())
+    return all(map(_MARKER.fullmatch, old or ())) and (is_excused or any(lost <= tree for tree in set_aside))
+
+
 Effect = Callable[[Model], object]
 """Applies one possible outcome of an operation to a model, or raises `Impossible`."""
 
 
 def nothing(_model: Model) -> None:
     """The effect of an operation that changes nothing that is compared."""
+
+
+def scatter(model: Model) -> None:
+    """The effect of an operation that may move any instance."""
+    model.is_scattered = True
 
 
 def undecided(models: Iterable[Model]) -> list[Model]:

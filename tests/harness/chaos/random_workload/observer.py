@@ -7,19 +7,31 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
+from typing import Any
 
-from tests.harness.chaos.random_workload.model import MEMBERS, POOLS, Disk, Item, Markers, Snapshot, Tree
-from tests.harness.chaos.random_workload.site import NETWORK, Site, call
-from tests.harness.container_leaks import host_resources
+from tests.harness import failover
+from tests.harness.chaos.random_workload.model import (
+    DIVERGED,
+    MEMBERS,
+    POOLS,
+    PROFILE,
+    Disk,
+    Diverged,
+    Item,
+    Markers,
+    Snapshot,
+    Tree,
+)
+from tests.harness.chaos.random_workload.site import Site, call
 from tests.harness.daemons import ApiError, Daemon
-from tests.harness.namespaces import run
-from tests.harness.servers import host_of
 
 SUBPATH = "sub"
 ROOT_MARKERS = "/wl"
 """The directory of the markers in a root file system."""
 BLOCK_SIZE = 4096
 """The first bytes of a block volume, which list its markers."""
+MARKER_SIZES = 20
+"""The number of sizes that markers have: the powers of two from 1 byte on."""
 _TREES = {"containers/*": "instance", "snapshots/*/*": "instance", "custom/*": "volume", "custom-snapshots/*": "volume"}
 _FILES = ("storage-pools/*/*/*", "containers/*", "snapshots/*", "devices/*", "backups/*", "shmounts/*", "notes/*/*")
 _KEPT = re.compile(r"/images/[0-9a-f]{64}$|/(shmounts|devlxd|lxcfs)$|notes/profile-sizes/")
@@ -29,8 +41,8 @@ _MACHINE_CHECKS = re.compile("clock|memory|load|stall")
 
 
 def marker_size(name: str) -> int:
-    """Return the size of a marker, between 1 byte and 512 KiB."""
-    return 1 << zlib.crc32(name.encode()) % 20
+    """Return the size of a marker in bytes."""
+    return 1 << zlib.crc32(name.encode()) % MARKER_SIZES
 
 
 @lru_cache(maxsize=256)
@@ -39,7 +51,7 @@ def _marker_bytes(name: str) -> bytes:
     return (line * (marker_size(name) // len(line) + 1))[: marker_size(name)]
 
 
-def _markers(top: Path, kind: str) -> Markers:
+def markers_in(top: Path, kind: str) -> Markers:
     """Return the markers in a volume on the host. The name of a damaged one ends with "!"."""
     if not (top / "rootfs/bin" if kind == "instance" else top).exists():
         return frozenset({"NO-FILES"})
@@ -54,40 +66,61 @@ def _markers(top: Path, kind: str) -> Markers:
     )
 
 
+def qualified_name(project: str, name: str) -> str:
+    """Return the name of an instance on its host."""
+    return name if project == "default" else f"{project}_{name}"
+
+
 def volume_path(site: Site, item: Item, snapshot: str = "") -> Path:
     """Return the directory on the host of a volume, an instance or an instance's snapshot."""
     pool = site.members[item.member].mounted / "storage-pools" / item.pool
     if item.kind == "volume":
         return pool / "custom" / f"{item.project}_{item.name}"
-    name = item.name if item.project == "default" else f"{item.project}_{item.name}"
+    name = qualified_name(item.project, item.name)
     return pool / "snapshots" / name / snapshot if snapshot else pool / "containers" / name
 
 
 @dataclass
 class Observation:
-    """What the API lists, and the trees of files in the pools. It is not atomic."""
+    """What the API lists, and the trees of files in the pools. It is not atomic.
+
+    Attributes:
+        diverged_paths: Those of `paths` that belong to listed diverged data.
+    """
 
     items: list[Item] = field(default_factory=list)
     paths: dict[Path, Tree] = field(default_factory=dict)
+    diverged: list[Diverged] = field(default_factory=list)
+    diverged_paths: set[Path] = field(default_factory=set)
 
     @property
     def trees(self) -> Counter[Tree]:
-        return Counter(self.paths.values())
+        """The trees that are no diverged data."""
+        return Counter(tree for path, tree in self.paths.items() if path not in self.diverged_paths)
+
+    @property
+    def set_aside(self) -> set[Markers]:
+        """The markers of each tree of diverged data."""
+        return {Markers(self.paths[path].data) for path in self.diverged_paths}
 
     def describe(self) -> list[str]:
         trees = (f"{tree.member} {'/'.join(path.parts[-3:])} {list(tree.data)}" for path, tree in self.paths.items())
-        return [*map(str, self.items), *sorted(trees)]
+        return [
+            *map(str, self.items),
+            *(f"diverged {one.name} on {one.member}" for one in self.diverged),
+            *sorted(trees),
+        ]
 
 
 def observe(site: Site, api: Daemon) -> Observation:
     """Look at the cluster through one member.
 
     Raises:
-        ApiError: A request failed, or an instance is neither running nor stopped.
+        ApiError: A request failed, or an instance is neither running nor stopped, or diverged data is not set aside.
         OSError: A pool changed meanwhile.
     """
     paths = {
-        top: Tree(member, pool, kind, tuple(sorted(_markers(top, kind))))
+        top: Tree(member, pool, kind, tuple(sorted(markers_in(top, kind))))
         for member in MEMBERS
         for pool in POOLS
         for pattern, kind in _TREES.items()
@@ -104,7 +137,25 @@ def observe(site: Site, api: Daemon) -> Observation:
             item.data = data(item)
         if item.kind == "instance" and not item.is_trashed:
             item.snapshots = {name: Snapshot(data(item, name), one.disks) for name, one in item.snapshots.items()}
-    return Observation(items, paths)
+    seen = Observation(items, paths)
+    for entry in failover.diverged_data(api):
+        _add_diverged(seen, entry)
+    return seen
+
+
+def _add_diverged(seen: Observation, entry: dict[str, Any]) -> None:
+    """Add an entry of the API's list of diverged data to an observation."""
+    if entry["problem"]:
+        raise ApiError(f"the diverged data {entry['name']} is unavailable: {entry['problem']}", 0)
+    project = entry["project"]
+    suffix = DIVERGED + entry["name"].rpartition(DIVERGED)[2]
+    # The snapshots of volumes are stored under IDs, so only the suffix shows that they are part of this failover.
+    paths = [path for path, tree in seen.paths.items() if tree.member == entry["location"] and suffix in str(path)]
+    seen.diverged_paths.update(paths)
+    names = {qualified_name(project, entry["name"]), *(f"{project}_{volume}" for volume in entry["volumes"])}
+    own = (seen.paths[path].data for path in paths if {path.name, path.parent.name} & names)
+    data = Markers().union(*own)
+    seen.diverged.append(Diverged(project, entry["name"], entry["location"], tuple(entry["volumes"]), data))
 
 
 def list_items(api: Daemon) -> list[Item]:
@@ -128,10 +179,13 @@ def _instances(api: Daemon) -> Iterator[Item]:
             one["name"],
             one["expanded_devices"]["root"]["pool"],
             one["location"],
-            snapshots={entry["name"]: Snapshot(None, _disks(entry["devices"])) for entry in one["snapshots"] or ()},
+            snapshots={
+                entry["name"]: Snapshot(None, _disks(entry["expanded_devices"])) for entry in one["snapshots"] or ()
+            },
             is_running=state == "Running",
-            disks=_disks(one["devices"]),
-            config=one["config"],
+            disks=_disks(one["expanded_devices"]),
+            config=one["expanded_config"],
+            has_profile=PROFILE in one["profiles"],
         )
 
 
@@ -158,30 +212,12 @@ def _trash(api: Daemon) -> Iterator[Item]:
 def residue(site: Site) -> set[str]:
     """Describe what the hosts and the network have, apart from images."""
     found = {f"{member.name} {line}" for member in site.members.values() for line in _on_host(member)}
-    found |= {f"lease {one}" for one in call(site.api, "GET", f"{NETWORK}/leases") if one["type"] != "gateway"}
-    return found | {f"network used by {one}" for one in call(site.api, "GET", NETWORK)["used_by"]}
-
-
-def container_residue(site: Site, names: Iterable[str]) -> set[str]:
-    """Describe the processes, cgroups and device nodes of containers with these names on the host."""
-    return {line for name in names for member in site.members.values() for line in host_resources(member, name)}
+    return {line for line in found | site.kernel_objects() if not _KEPT.search(line)}
 
 
 def _on_host(member: Daemon) -> Iterator[str]:
-    assert member.process is not None
     top = member.mounted
-    pid = str(member.process.pid)
-    subvolumes = run("nsenter", "-t", pid, "-m", "btrfs", "subvolume", "list", f"{member.directory}/storage-pools/fast")
-    mounts = (line.split()[1] for line in Path(f"/proc/{pid}/mounts").read_text().splitlines())
-    paths = [
-        *(f"subvolume /{line.partition(' path ')[2]}" for line in subvolumes.splitlines()),
-        *(f"file {path.relative_to(top)}" for pattern in _FILES for path in top.glob(pattern)),
-        *(f"mount {path}" for path in mounts if path.startswith(f"{member.directory}/")),
-    ]
-    yield from (path for path in paths if not _KEPT.search(path))
-    for line in run("ip", "-n", host_of(member).namespace, "-brief", "address").splitlines():
-        link, _state, *addresses = line.split()
-        yield f"link {link.partition('@')[0]} {[address for address in addresses if ':' not in address]}"
+    yield from (f"file {path.relative_to(top)}" for pattern in _FILES for path in top.glob(pattern))
     for finding in call(member, "GET", "/internal/doctor")["findings"]:
         if not _MACHINE_CHECKS.search(finding["check"]):
             yield f"doctor {finding['check']}: {finding['message']}"

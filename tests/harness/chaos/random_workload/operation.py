@@ -3,10 +3,26 @@
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from enum import IntEnum
 from typing import Any
 
 from tests.harness.chaos.random_workload.model import Effect, Impossible, Model, need, nothing
 from tests.harness.daemons import ApiError, Daemon
+
+Choice = bool | int | str
+"""A decision of the generator: the result of a chance, a unique number, or the label of what was picked."""
+
+
+class Disturbance(IntEnum):
+    """The worst that a fault may have done in a step. Each value includes the ones before it."""
+
+    NONE = 0
+    INTERRUPTION = 1
+    """A request may have failed although it took effect, or have left what `Operation.torn` allows."""
+    FAILOVER = 2
+    """Protected instances may have moved, with all of their data."""
+    LOSS = 3
+    """They may have been started from a replica that lacks the latest writes."""
 
 
 @dataclass
@@ -22,12 +38,16 @@ class Operation:
         members: Those that do the work, and so are worth killing.
         is_alone: No other operation may run beside it, because the model could not tell the result.
         can_be_killed: False if no daemon may be killed during it.
+        disturbance: It causes a fault itself.
+        accepts_loss: With any disturbance, it may start an older copy.
+        needs_quorum: False if a member that is cut off can acknowledge it, so that a failover undoes it.
         must_succeed: A refusal is a fault, unless another operation or a kill explains it.
         borrows: The number of objects that it may have for a moment, at the expense of the trash.
         after: Runs once all daemons are back, and is repeated until it returns True.
         check: Describes a fault that the comparison cannot see, or returns "". It gets the models before and after the
             step, if it has succeeded with no other operation beside it.
         about: The names of the objects that it concerns.
+        choices: What the generator has decided for it, from which it can be built again.
         began: Like `ended`, a time of the monotonic clock.
     """
 
@@ -40,12 +60,16 @@ class Operation:
     members: Sequence[str] = ()
     is_alone: bool = False
     can_be_killed: bool = True
+    disturbance: Disturbance = Disturbance.NONE
+    accepts_loss: bool = False
+    needs_quorum: bool = True
     must_succeed: bool = False
     borrows: int = 0
     after: Callable[[], bool] = lambda: True
     check: Callable[[Model, Model], str] = lambda _before, _after: ""
     kind: str = ""
     about: Sequence[str] = ()
+    choices: Sequence[Choice] = ()
     number: int = 0
     result: dict[str, Any] = field(default_factory=dict)
     error: ApiError | None = None
@@ -57,7 +81,7 @@ class Operation:
         effects = [*self.done] if self.error is None or is_unsure else []
         if self.error:
             effects += [*self.failed, *(self.torn if is_unsure else ())]
-        results = [model] if self.error else []
+        results = [model] if self.error or (model.is_lossy and not self.needs_quorum) else []
         for changed in filter(None, (applied(model, effect) for effect in effects)):
             for borrowed in range(-1, self.borrows + 1):
                 result = changed.copy()

@@ -1,30 +1,32 @@
 """Run the steps of the workload, check the cluster after each, and record what a fault's diagnosis needs."""
 
+import argparse
 import itertools
-import json
-import os
 import re
 import time
-from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
-from random import Random
 
 from tests.harness import failover
 from tests.harness.chaos.random_workload import (
     backup_operations,
     cluster_operations,
+    failover_operations,
     instance_operations,
+    profile_operations,
     storage_operations,
 )
-from tests.harness.chaos.random_workload.generator import Generator
+from tests.harness.chaos.random_workload.generator import Builder, Generator
 from tests.harness.chaos.random_workload.model import (
     LIMITED,
     MEMBERS,
+    PROFILE,
     PROJECTS,
     SCHEDULED,
     Limits,
@@ -35,26 +37,33 @@ from tests.harness.chaos.random_workload.model import (
 from tests.harness.chaos.random_workload.observer import (
     ROOT_MARKERS,
     Observation,
-    container_residue,
     list_items,
     observe,
+    qualified_name,
     residue,
     volume_path,
 )
-from tests.harness.chaos.random_workload.operation import Operation, applied, outcomes
-from tests.harness.chaos.random_workload.site import Site, call, running_site, until, url
+from tests.harness.chaos.random_workload.operation import Disturbance, Operation, applied, outcomes
+from tests.harness.chaos.random_workload.site import Site, call, until, url
 from tests.harness.daemons import ApiError
 from tests.harness.offsite import BACKUPS
 
-WEIGHTS = (
-    instance_operations.WEIGHTS | storage_operations.WEIGHTS | backup_operations.WEIGHTS | cluster_operations.WEIGHTS
-)
-KINDS = sorted(builder.__name__ for builder in WEIGHTS)
+WEIGHTS = {
+    **instance_operations.WEIGHTS,
+    **storage_operations.WEIGHTS,
+    **backup_operations.WEIGHTS,
+    **profile_operations.WEIGHTS,
+    **failover_operations.WEIGHTS,
+    **cluster_operations.WEIGHTS,
+}
+KINDS = {builder.__name__: builder for builder in WEIGHTS}
+OFTEN_FACTOR = 6
+"""Multiplies the weight of the kinds in `Options.often`."""
 _RAW_ERROR = re.compile(r"Internal error|Traceback|No such file|Errno|exit status|ERROR:|rsync error|^not found$", re.I)
 _BUSY = re.compile("busy|Try again")
 _OVER_LIMIT = re.compile(r"Reached maximum|limits\.(disk|instances)")
 _RECOVERY_SECONDS = 1.5
-"""After a kill, the cluster must stay the same for this long, because no event says that all recovery has ended."""
+"""After a fault, the cluster must stay the same for this long, because no event says that all recovery has ended."""
 _SABOTAGE_STEP = 12
 
 
@@ -73,6 +82,32 @@ class Options:
     often: Collection[str] = ()
     sabotage: str = ""
     keep_going: bool = False
+
+
+def add_options(parser: argparse.ArgumentParser, defaults: Options, kinds: Collection[str]) -> None:
+    """Add the command line options for `Options`. `kinds` are the values of `--skip` and `--often`."""
+    parser.add_argument("--seed", type=int, help="fixes the random choices")
+    parser.add_argument("--operations", type=int, help="begin no step of a run after this many (default: %(default)s)")
+    parser.add_argument("--minutes", type=float, help="begin no further work after this time")
+    parser.add_argument("--round", type=int, help="steps after which everything is read back and deleted")
+    parser.add_argument("--pairs", type=float, help="share of the steps with two operations at once")
+    parser.add_argument("--kills", type=float, help="share of the steps with a fault (default: %(default)s)")
+    parser.add_argument("--patience", type=float, help="seconds for background work to finish on an idle machine")
+    parser.add_argument("--skip", nargs="+", choices=kinds, metavar="KIND", help="leave out these kinds")
+    parser.add_argument("--often", nargs="+", choices=kinds, metavar="KIND", help="give these six times their weight")
+    parser.add_argument("--sabotage", choices=["marker", "leak"], help="damage a pool, to test the checks")
+    parser.add_argument("--keep-going", action="store_true", help="do not end a run at its first fault")
+    parser.epilog = f"Kinds: {', '.join(sorted(kinds))}"
+    parser.set_defaults(**vars(defaults))
+
+
+def weights_of(options: Options) -> dict[Builder, float]:
+    """Return the weights of the kinds of operations for a run."""
+    return {
+        builder: weight * (OFTEN_FACTOR if builder.__name__ in options.often else 1)
+        for builder, weight in WEIGHTS.items()
+        if builder.__name__ not in options.skip
+    }
 
 
 @dataclass
@@ -110,26 +145,24 @@ class Report:
         )
 
 
-class Workload:
-    """One run on a site. `directory` gets `trace.log`, and `fault-N.txt` for each fault."""
+class Workload(ABC):
+    """One run on a site. A subclass chooses the steps, and decides when their requests are sent and faults strike.
 
-    def __init__(self, site: Site, directory: Path, options: Options, report: Report) -> None:
+    Args:
+        directory: Gets `trace.log`, and `fault-N.txt` for each fault.
+        prefix: Begins the names of all instances and volumes.
+    """
+
+    def __init__(self, site: Site, directory: Path, options: Options, report: Report, prefix: str) -> None:
         self._site = site
         self._directory = directory
         self._options = options
         self._report = report
-        # The cgroups of all containers on the machine share a namespace.
-        self._generator = Generator(site, options.seed, f"w{os.getpid() % 256:02x}")
-        self._rng = Random(f"steps {options.seed}")
-        self._weights = {
-            builder: weight * (6 if builder.__name__ in options.often else 1)
-            for builder, weight in WEIGHTS.items()
-            if builder.__name__ not in options.skip
-        }
+        self._generator = Generator(site, options.seed, prefix)
         self._sabotage = options.sabotage
-        self._durations: dict[str, float] = defaultdict(lambda: 1.0)
         self._log_offsets = dict.fromkeys(MEMBERS, 0)
         self._steps = 0
+        self._step_began = 0.0
         self._story: list[str] = []
         self._seen = Observation()
         self._alternatives: list[Model] = []  # To `_model`, which no observation has ruled out yet.
@@ -154,18 +187,29 @@ class Workload:
             end = self._steps + self._options.round
             is_known = True
             while is_known and self._steps < end and continues():
-                is_known = self._random_step()
-            if is_known and not self._has_failed:
-                all(self._step([operation]) for operation in self._read_back())
-            if not self._has_failed and not self._empty():
+                if self._sabotage and self._steps >= _SABOTAGE_STEP:
+                    self._damage()
+                is_known = self._next_step()
+            if not self._end_round(is_known):
                 break
-            self._trace([str(self._report)])
+
+    @abstractmethod
+    def _next_step(self) -> bool:
+        """Choose the next operations, and return the result of `_step` for them."""
+
+    def _end_round(self, is_known: bool) -> bool:
+        """Restore what can be restored if the model still holds, and delete everything. Return whether that worked."""
+        if is_known and not self._has_failed:
+            all(self._step([one], partial(self._send_alone, one)) for one in self._read_back())
+        is_empty = self._has_failed or self._empty()
+        self._trace([str(self._report)])
+        return is_empty
 
     @property
     def _has_failed(self) -> bool:
         return bool(self._report.faults) and not self._options.keep_going
 
-    def _trace(self, lines: Iterable[str]) -> None:
+    def _trace(self, lines: Sequence[str]) -> None:
         with open(self._directory / "trace.log", "a") as trace:
             print(f"{datetime.now(UTC):%T.%f}"[:-3], "\n    ".join(lines), file=trace)
 
@@ -174,7 +218,6 @@ class Workload:
         lines = [f"{kind} in step {self._steps}", *self._story, *details]
         self._report.faults.append("\n    ".join(lines))
         self._trace([f"FAULT {kind}", *details])
-        print(f"FAULT {self._report.faults[-1]}", flush=True)
         sections = {
             "Fault": lines,
             "Model before the step": [str(self._model.limits), *map(str, self._model.items)],
@@ -183,16 +226,6 @@ class Workload:
         }
         text = "".join(f"== {title}\n" + "\n".join(lines) + "\n\n" for title, lines in sections.items())
         (self._directory / f"fault-{len(self._report.faults)}.txt").write_text(text)
-
-    def _random_step(self) -> bool:
-        first = self._generator.choose(self._weights)
-        assert first is not None, "no kind of operation is possible: skip fewer"
-        is_paired = self._rng.random() < self._options.pairs and not first.is_alone and first.about
-        second = self._generator.choose(self._weights, first.about) if is_paired else None
-        kills = self._rng.random() < self._options.kills * (0.2 if first.kind == "write" else 1)
-        if self._sabotage and self._steps >= _SABOTAGE_STEP:
-            self._damage()
-        return self._step([first, second] if second else [first], kills and first.can_be_killed)
 
     def _damage(self) -> None:
         """Change a pool behind the model's back, to show that the checks notice."""
@@ -208,78 +241,61 @@ class Workload:
             self._sabotage = ""
             return
 
-    def _step(self, group: Sequence[Operation], kills: bool = False) -> bool:
-        """Run one or two operations, perhaps with a kill, and check. Return whether the model still holds."""
-        started = time.monotonic()
+    def _step(self, group: Sequence[Operation], perform: Callable[[], Disturbance]) -> bool:
+        """Run one or two operations, and check the cluster. Return whether the model still holds.
+
+        Args:
+            perform: Calls `_send` for each operation. It may inject faults, which must have ended when it returns.
+        """
+        self._step_began = time.monotonic()
         self._steps += 1
+        self._story = []
         self._trace([f"step {self._steps} begins"])
-        self._perform(group, kills)
+        injected = perform()
+        disturbance = max(injected, *(operation.disturbance for operation in group))
+        if disturbance and any(operation.accepts_loss for operation in group):
+            disturbance = Disturbance.LOSS
         self._trace(self._story)
+        self._report.counts["pairs"] += len(group) - 1
         for operation in group:
-            self._check_answer(operation, is_paired=len(group) > 1, kills=kills)
-        if kills:
-            self._wait_until_idle()
-        models = self._settle(group, kills)
+            is_disturbed = bool(injected) or any(other.disturbance for other in group if other is not operation)
+            self._check_answer(operation, is_paired=len(group) > 1, is_disturbed=is_disturbed)
+        models = self._settle(group, disturbance)
         if models:
             self._record_backups(group, models)
-            if len(group) == 1 and not group[0].error and (problem := group[0].check(self._model, models[0])):
+            is_checked = len(group) == 1 and not group[0].error and injected <= Disturbance.INTERRUPTION
+            if is_checked and (problem := group[0].check(self._model, models[0])):
                 self._fault("wrong result", problem)
             self._adopt(undecided(models))
         self._check_logs()
-        self._report.milliseconds["kills" if kills else group[0].kind] += round(1000 * (time.monotonic() - started))
+        milliseconds = round(1000 * (time.monotonic() - self._step_began))
+        self._report.milliseconds["faults" if disturbance else group[0].kind] += milliseconds
         return bool(models)
 
-    def _perform(self, group: Sequence[Operation], kills: bool) -> None:
-        first = group[0]
-        apis = self._rng.sample(MEMBERS, len(group))
-        span = self._durations[first.kind]
-        delay = self._rng.random() * span * self._rng.choice([0, 0.3, 1])
-        kill_delay = self._rng.random() * span
-        victim = self._site.members[self._rng.choice([*first.members, *first.members, *first.members, apis[0]])]
-        meets_recovery = self._rng.random() < 0.5 and kills
+    def _send(self, operation: Operation, api: str) -> None:
+        """Send an operation's request through a member, and record the answer."""
+        operation.began = time.monotonic()
+        try:
+            operation.result = operation.run(self._site.members[api]) or {}
+        except ApiError as error:
+            operation.error = error
+        operation.ended = time.monotonic()
+        timing = f"+{operation.began - self._step_began:.2f} s, for {operation.ended - operation.began:.2f} s"
+        self._story.append(f"{operation.text} (through {api}, {timing}): {operation.error or 'ok'}")
 
-        def send(operation: Operation, api: str, delay: float) -> None:
-            time.sleep(delay)
-            operation.began = time.monotonic()
-            try:
-                operation.result = operation.run(self._site.members[api]) or {}
-            except ApiError as error:
-                operation.error = error
-            operation.ended = time.monotonic()
+    def _send_alone(self, operation: Operation) -> Disturbance:
+        self._send(operation, self._rotating_member)
+        return Disturbance.NONE
 
-        with ThreadPoolExecutor() as threads:
-            sent = [threads.submit(send, first, apis[0], 0)]
-            if len(group) > 1 and not meets_recovery:
-                sent.append(threads.submit(send, group[1], apis[1], delay))
-            if kills:
-                time.sleep(kill_delay)
-                self._report.counts["kills"] += 1
-                self._report.counts["kills in mid-operation"] += not first.ended
-                victim.kill()
-                victim.start()
-            if len(group) > 1 and meets_recovery:
-                victim.wait_ready_without_quorum(120)
-                send(group[1], apis[1], 0)
-            for future in sent:
-                future.result()
-        self._report.counts["pairs"] += len(group) - 1
-        self._story = [
-            f"{one.text} (through {api}, +{one.began - first.began:.2f} s, for {one.ended - one.began:.2f} s): "
-            f"{one.error or 'ok'}"
-            for one, api in zip(group, apis, strict=True)
-        ]
-        if kills:
-            self._story.append(f"kill -9 {victim.name} at +{kill_delay:.2f} s")
-            victim.wait_ready(120)
+    @property
+    def _rotating_member(self) -> str:
+        return MEMBERS[self._steps % len(MEMBERS)]
 
-    def _check_answer(self, operation: Operation, *, is_paired: bool, kills: bool) -> None:
+    def _check_answer(self, operation: Operation, *, is_paired: bool, is_disturbed: bool) -> None:
         """Count an answer. Status 500 is no fault by itself, because ordinary refusals have it, as in LXD."""
         error = operation.error
         (self._report.failed if error else self._report.succeeded)[operation.kind] += 1
-        if kills:
-            return
-        if error is None:
-            self._durations[operation.kind] += (operation.ended - operation.began - self._durations[operation.kind]) / 2
+        if error is None or is_disturbed:
             return
         text = self._generalized(str(error))
         self._report.refusals[f"{operation.kind}{' (pair)' if is_paired else ''}: {error.code} {text}"] += 1
@@ -306,7 +322,7 @@ class Workload:
         return bool(results) and grows and not operation.borrows
 
     def _wait_until_idle(self) -> None:
-        """After a kill, wait until all members are online, nothing runs, and each object accepts a change."""
+        """After a fault, wait until all members are online, nothing runs, and each object accepts a change."""
         api = self._site.api
         obstacles: list[object] = []
 
@@ -321,20 +337,23 @@ class Workload:
                 obstacles.extend(task for task in tasks if not task.startswith("Backing up"))
                 protected = call(api, "GET", "/1.0/cluster/failover")
                 obstacles.extend(one for one in protected if one["status"] == "Failing over")
-                for item in () if obstacles else list_items(api):
-                    if not item.is_trashed:
+                listed = Model([] if obstacles else list_items(api))
+                for item in listed.items:
+                    if not item.is_trashed and not listed.missing_disks(item):
                         call(api, "PATCH", url(item), {})
             except ApiError as error:
                 obstacles.append(error)
             return not obstacles
 
         if not until(2 * self._options.patience, is_idle):
-            self._fault("stuck after the restart", *map(str, obstacles))
+            self._fault("stuck after the fault", *map(str, obstacles))
 
-    def _settle(self, group: Sequence[Operation], kills: bool) -> list[Model]:
+    def _settle(self, group: Sequence[Operation], disturbance: Disturbance) -> list[Model]:
         """Wait until the cluster equals a possible model, and return those that it equals."""
-        possible = self._outcomes(group, is_unsure=kills)
-        api = self._site.members[self._rng.choice(MEMBERS)]
+        if disturbance:
+            self._wait_until_idle()
+        possible = self._outcomes(group, disturbance)
+        api = self._site.members[self._rotating_member]
         obstacle = ""
 
         def look() -> list[Model]:
@@ -352,23 +371,36 @@ class Workload:
                 return look()
             return []
 
-        if models := until(self._options.patience, look_twice if kills else look):
+        if models := until(self._options.patience, look_twice if disturbance else look):
             return models
         if obstacle:
             self._fault("stuck", obstacle, *difference(possible or [self._model], self._seen.items))
             return []
-        return self._explain(possible, self._outcomes(group, is_unsure=True))
+        return self._explain(possible, self._outcomes(group, max(disturbance, Disturbance.INTERRUPTION)))
 
-    def _outcomes(self, group: Sequence[Operation], *, is_unsure: bool) -> list[Model]:
-        models = (self._model, *self._alternatives)
-        return [after for before in models for after in outcomes(before, group, is_unsure=is_unsure)]
+    def _outcomes(self, group: Sequence[Operation], disturbance: Disturbance) -> list[Model]:
+        """Return the models that the answers to a step's operations allow."""
+        models = [self._model, *self._alternatives]
+        if disturbance >= Disturbance.FAILOVER:
+            models = [model.in_outage(is_lossy=disturbance is Disturbance.LOSS) for model in models]
+        return [after for before in models for after in outcomes(before, group, is_unsure=bool(disturbance))]
 
     def _matching(
         self, models: Iterable[Model], *, checks_power: bool = True, checks_trees: bool = True
     ) -> list[Model]:
-        completed = (model.completed(self._seen.items, checks_power=checks_power) for model in models)
-        trees = self._seen.trees
-        return [model for model in completed if model and not (checks_trees and any(model.tree_faults(trees)))]
+        """Return those of some models that the last observation allows, completed with it."""
+        seen = self._seen
+        trees = seen.trees
+        set_aside = seen.set_aside
+        matching = []
+        for possible in models:
+            model = possible.completed(seen.items, checks_power=checks_power, set_aside=set_aside)
+            if model and model.is_lossy:
+                model = model.with_older_trees(trees, set_aside)
+            model = model and model.with_diverged(seen.diverged)
+            if model and not (checks_trees and any(model.tree_faults(trees))):
+                matching.append(model)
+        return matching
 
     def _explain(self, possible: Sequence[Model], lenient: Sequence[Model]) -> list[Model]:
         """Record how the cluster differs from the possible models, and return those with which the run can go on."""
@@ -384,7 +416,7 @@ class Workload:
             details = (*(f"lacks {tree}" for tree in lost), *(f"extra {tree}" for tree in leaked))
             self._fault("lost data" if lost else "leaked data", *details)
         else:
-            self._fault("wrong content", *lines)
+            self._fault("wrong content", *(lines or [f"the diverged data was {self._model.diverged}"]))
         return models
 
     def _record_backups(self, group: Sequence[Operation], models: Sequence[Model]) -> None:
@@ -398,7 +430,7 @@ class Workload:
             if operation.kind == "back_up" and not operation.error:
                 id = operation.result["backups"][0]
                 captures = [model.captured[operation.number] for model in models]
-                backup = backup_operations.recorded(listed[id], captures) if id in listed else None
+                backup = backup_operations.recorded(listed[id], operation.number, captures) if id in listed else None
                 if backup and backup.contents:
                     backups[id] = backup
                 elif len(group) == 1 or not backup:
@@ -415,7 +447,7 @@ class Workload:
             if item.config.get("volatile.unfinished_restore") and not (old and old.config == item.config):
                 self._fault("half restored", str(item))
         for one in model.live("instance"):
-            self._containers.add(one.name if one.project == "default" else f"{one.project}_{one.name}")
+            self._containers.add(qualified_name(one.project, one.name))
         self._generator.model = model
 
     def _new_log(self, member: str) -> bytes:
@@ -474,13 +506,12 @@ class Workload:
         self._site.set_up_project(LIMITED, self._model.limits)
 
         def left() -> set[str]:
-            return (residue(self._site) - self._baseline) or container_residue(self._site, self._containers)
+            return (residue(self._site) - self._baseline) or self._site.container_residue(self._containers)
 
         if not until(self._options.patience, lambda: not left()):
             self._fault("left behind", *sorted(left()))
-            for member in self._site.members.values():
-                with suppress(AssertionError):
-                    failover.forget_orphans(member)
+            with suppress(AssertionError):
+                self._site.forget_orphans()
             self._baseline |= residue(self._site)
         self._containers.clear()
         self._check_logs()
@@ -495,20 +526,12 @@ class Workload:
             if not item.is_trashed:
                 requests.append(("DELETE", url(item), None))
         errors.clear()
-        for method, path, body in (*requests, *(("DELETE", f"/1.0/trash?project={one}", None) for one in PROJECTS)):
+        for project in PROJECTS:
+            requests.append(("PUT", f"/1.0/profiles/{PROFILE}?project={project}", {}))
+            requests.append(("DELETE", f"/1.0/trash?project={project}", None))
+        for method, path, body in requests:
             try:
                 call(api, method, path, body)
             except ApiError as error:
                 errors.append(f"{method} {path}: {error}")
-        return not errors and self._site.renew_target()
-
-
-def run_workload(directory: Path, image: bytes, options: Options) -> Report:
-    """Make one run in an empty directory, which keeps the trace, the faults, the daemons' logs and `report.json`."""
-    report = Report(options.seed)
-    try:
-        with running_site(directory, image) as site:
-            Workload(site, directory, options, report).run()
-    finally:
-        (directory / "report.json").write_text(json.dumps(vars(report), indent=1, sort_keys=True))
-    return report
+        return not errors and failover.discard_diverged(api) and self._site.renew_target()

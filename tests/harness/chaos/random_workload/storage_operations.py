@@ -16,6 +16,7 @@ from tests.harness.chaos.random_workload.operation import Operation
 from tests.harness.chaos.random_workload.site import OFTEN, SIZE, call, collection, url
 from tests.harness.daemons import ApiError, Daemon
 
+_UNUSABLE_DISK = re.compile("would attach another volume|fails over together with|another project|block volumes cannot")
 _NEVER = "0001-01-01T00:00:00Z"
 
 
@@ -186,8 +187,7 @@ def delete(g: Generator) -> Operation:
     def effect(model: Model, find_moved: bool) -> None:
         now = need(model.by_id(one.id)) if find_moved else model.find(one)
         need(not now.is_trashed and not model.users(now))
-        model.remove(now)
-        model.items.append(replace(now, is_trashed=True, is_running=False))
+        model.put_into_trash(now)
 
     # A request that has waited for a move may delete the object in its new place.
     effects = [partial(effect, find_moved=find_moved) for find_moved in (False, True)]
@@ -218,7 +218,7 @@ def trash_restore(model: Model, one: Item, name: str) -> Operation:
         try:
             return request("POST", path, {"name": name})(member)
         except ApiError as error:
-            if not re.search("would attach another volume|fails over together with|another project", str(error)):
+            if not _UNUSABLE_DISK.search(str(error)):
                 raise
         return request("POST", path, {"name": name, "without_devices": [*one.disks]})(member)
 
