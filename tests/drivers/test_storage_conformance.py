@@ -21,9 +21,11 @@ from lxdnode.drivers.storage.registry import find
 from scripts.lib import busybox
 from tests.harness import ceph, storage_report
 from tests.harness.block import loop_device, mounted_btrfs
+from tests.harness.chaos.simulation.fakes.storage import fake_storage
 from tests.harness.requirements import require_ceph, require_thin_pools, require_zfs
 from tests.harness.sample_volumes import C1, C2, CUSTOM, SNAPSHOT
 
+_SIMULATED = ("dir simulated", "btrfs simulated")
 _LVM = ("lvm", "lvm on a device", "lvm in a group", "lvm plain")
 _ZFS = ("zfs", "zfs on a device", "zfs in a dataset")
 _SURE = ("--yes-i-really-really-mean-it",)
@@ -45,7 +47,7 @@ def ceph_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ceph.Ceph
         yield created
 
 
-@pytest.fixture(params=["dir", "dir elsewhere", "btrfs", "btrfs elsewhere", "btrfs on a device", *LAB])
+@pytest.fixture(params=["dir", "dir elsewhere", "btrfs", "btrfs elsewhere", "btrfs on a device", *_SIMULATED, *LAB])
 async def pool(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Driver]:
     if os.getuid() != 0:
         pytest.skip("needs root")
@@ -56,11 +58,14 @@ async def pool(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
         require_zfs()
     if driver == "ceph":
         request.getfixturevalue("ceph_cluster")
+    if request.param == "btrfs simulated" and request.node.get_closest_marker("lab_cases") == on_every_source.mark:
+        pytest.skip("not applicable: the simulation has no real file system to create, mount or grow")
     (tmp_path / "state").mkdir()
     with _source(driver, where, tmp_path) as config:
         created = find(driver)(tmp_path / "state", "p1", config)
         created = find(driver)(tmp_path / "state", "p1", await created.create())
-        storage_report.record_capabilities(request.param, created)
+        if where != "simulated":
+            storage_report.record_capabilities(request.param, created)
         yield created
         # A Ceph pool is not deleted while it has volumes, which may belong to others.
         if isinstance(created, Ceph) and created.is_mounted:
@@ -74,6 +79,9 @@ def _source(driver: str, where: str, directory: Path) -> Iterator[dict[str, str]
     """Yield a pool configuration with the kind of `source` that `where` names."""
     if not where:
         yield {"ceph.osd.pg_num": "1"} if driver == "ceph" else {}  # Each test waits for its placement groups.
+    elif where == "simulated":
+        with fake_storage(directory / "state"):
+            yield {}
     elif driver == "dir":
         yield {"source": str(directory / "elsewhere")}
     elif where == "elsewhere":

@@ -3,7 +3,7 @@
 import mmap
 import os
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
 import pytest
@@ -16,18 +16,27 @@ from lxdnode.drivers.storage.base import Driver, Kind, Volume
 from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.storage.replicas import Captured
 from lxdnode.node.storage.transfer import copy as copy_between_pools
+from tests.harness.chaos.simulation.fakes.storage import fake_storage
 from tests.harness.fs_compare import sample_acl
 from tests.harness.pool_pairs import replicas, replicate, replicating_pools
 from tests.harness.sample_volumes import C1, C2, SNAPSHOT
 from tests.harness.vm_disks import write_at
 
 LARGE = 4 << 20
+NEED_A_REAL_FILE_SYSTEM = (
+    "test_disk_keeps_its_attributes_and_each_small_write_is_replicated",
+    "test_every_write_is_a_change",
+)
 
 
-@pytest.fixture(params=["btrfs", pytest.param("zfs", marks=pytest.mark.lab)])
+@pytest.fixture(params=["btrfs", "btrfs simulated", pytest.param("zfs", marks=pytest.mark.lab)])
 async def pools(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[list[Driver]]:
-    async with replicating_pools(request.param, tmp_path) as created:
-        yield created
+    driver, _, is_simulated = request.param.partition(" ")
+    if is_simulated and request.node.originalname in NEED_A_REAL_FILE_SYSTEM:
+        pytest.skip("not applicable: the simulation's subvolumes have neither extents nor transaction IDs")
+    with fake_storage(tmp_path) if is_simulated else nullcontext():
+        async with replicating_pools(driver, tmp_path) as created:
+            yield created
 
 
 async def test_replica_is_updated_incrementally_and_survives_a_broken_transfer(pools: list[Driver]) -> None:
