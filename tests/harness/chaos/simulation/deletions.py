@@ -28,6 +28,7 @@ _GRACE = 5.0
 """Seconds for which a copy still counts after its host has become unreachable. No member can know that at once."""
 _MARKER = re.compile(r"m\d+")
 _REPLICA_DIRECTORY = "/.replica-"
+_RESTORE_TEST = "restore-test-"
 
 
 class _Loss(NamedTuple):
@@ -128,6 +129,8 @@ class DeletionWatch:
         """Note the losses of a deletion after which a host no longer has the markers `gone`."""
         callers = product_callers()
         if Orphans.forget.__qualname__ in callers:  # An administrator's request, although the model has no orphans.
+            return
+        if _RESTORE_TEST in str(path):  # A temporary copy of a backup, which still has the data.
             return
         elsewhere = {host: _present(host, gone) for host in hosts.values() if host is not own}
         place = path.relative_to(own.directory)
