@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Itera
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
+    AsyncExitStack,
     asynccontextmanager,
     contextmanager,
     nullcontext,
@@ -126,6 +127,22 @@ class Locks:
     def hold(self, id: str, action: Action) -> AbstractAsyncContextManager[None]:
         """Lock an instance or volume for the duration of the block, after ending the sessions that conflict."""
         return self.hold_together([id], (), action)
+
+    @asynccontextmanager
+    async def hold_unless_busy(self, id: str, action: Action, patience: float) -> AsyncIterator[None]:
+        """Like `hold`, but do not wait indefinitely for a long action, even if that only gets the lock meanwhile.
+
+        Raises:
+            NodeError: A long action holds the lock after `patience` seconds, or after a multiple of that.
+        """
+        async with AsyncExitStack() as stack:
+            while True:
+                with trio.move_on_after(patience):
+                    await stack.enter_async_context(self.hold(id, action))
+                    break
+                if (holder := self.holder(id)) and holder.is_long:
+                    raise instance_busy(holder.text)
+            yield
 
     @asynccontextmanager
     async def hold_together(

@@ -5,7 +5,7 @@ runner, volumes to `RootVolumes`, and database writes to transaction functions.
 """
 
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -687,8 +687,11 @@ class Lifecycle:
             await self._check_idle(one, action)
         may_wait = bool(volumes or others)
         async with AsyncExitStack() as stack:
-            with interruptible() if may_wait else nullcontext():  # A backup can hold a volume's lock for long.
-                await stack.enter_async_context(self._node.locks.hold_together(ids, volumes, action))
+            if may_wait:
+                with interruptible():  # A backup can hold a volume's lock for long.
+                    await stack.enter_async_context(self._node.locks.hold_together(ids, volumes, action))
+            else:  # The check above misses an operation that is still queued for the lock.
+                await stack.enter_async_context(self._node.locks.hold_unless_busy(id, action, _LOCK_TIMEOUT))
             for one in ids if may_wait else ():  # Other operations on the instance may have come first.
                 check_created(current(self._node, one))
                 self._check_available(one, action)
@@ -749,13 +752,7 @@ class Lifecycle:
             NodeError: A long operation still holds the lock after `_LOCK_TIMEOUT` seconds, or a move came first.
         """
         await self._wait_for_recovery(id, action)
-        async with AsyncExitStack() as stack:
-            while True:
-                with trio.move_on_after(_LOCK_TIMEOUT):
-                    await stack.enter_async_context(self._node.locks.hold(id, action))
-                    break
-                if (holder := self._node.locks.holder(id)) and holder.is_long:
-                    raise instance_busy(holder.text)
+        async with self._node.locks.hold_unless_busy(id, action, _LOCK_TIMEOUT):
             if current(self._node, id).phase == "moving":
                 raise instance_busy("move")
             yield

@@ -8,6 +8,7 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
+from lxdnode.node.errors import NodeError
 from lxdnode.node.machinery.locks import Action, Effect, Locks, lock_order
 
 
@@ -86,6 +87,19 @@ async def test_cancelled_waiter_leaves_nothing_behind(nursery: trio.Nursery, is_
     await wait_all_tasks_blocked()
     assert locks.held == {"data": Action.SNAPSHOT}
     assert not locks.is_awaited("web") and not locks.is_awaited("data")
+
+
+async def test_long_action_that_was_only_queued_is_not_waited_for(
+    autojump_clock: MockClock, nursery: trio.Nursery
+) -> None:
+    locks = Locks()
+    async with locks.hold_briefly("c1"):
+        await begin(nursery, locks, ["c1"], Action.STOP)
+    assert locks.holder("c1") is None
+    with trio.fail_after(60), pytest.raises(NodeError, match='busy running a "stop"'):
+        async with locks.hold_unless_busy("c1", Action.FREEZE, patience=10):
+            pass
+    assert not locks.is_awaited("c1")
 
 
 async def test_step_takes_the_lock_that_its_task_holds(nursery: trio.Nursery) -> None:
