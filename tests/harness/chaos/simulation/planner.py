@@ -25,6 +25,9 @@ _OPENINGS = (
     ("launch", "protect", "create_and_attach", "write", "snapshot", "write", "snapshot", "back_up"),
     ("launch", "protect", "create_and_attach", "write", "write", "schedule_snapshots", "stop"),
     ("launch", "create_volume", "write_block", "snapshot", "copy_volume"),
+    ("launch", "protect", "write", "write"),
+    ("launch", "protect", "write", "write", "stop"),
+    ("launch", "create_and_attach", "write", "write", "snapshot", "stop", "change_id_map"),
 )
 """The kinds of operations with which a seed may begin, because random steps rarely build such states."""
 _ALWAYS = ("launch", "start", "write")
@@ -39,6 +42,7 @@ _LONG = {
 
 Those that change the member of an instance take the most steps. Those on a whole member take the most time.
 """
+_SHARE_OF_RACE_SEEDS = 0.4
 _STALL_SECONDS = 0.1
 _IDLE_SECONDS = {0: 10, 0.3: 6, 1.5: 3, 6: 1}
 """The times for which nothing happens before a step, with their weights."""
@@ -48,7 +52,8 @@ class Planner:
     """Plans random steps for the generator's present model.
 
     A seed has only some of the kinds, as in swarm testing. A fault that needs three particular operations in a row is
-    then likely in a few seeds, instead of being unlikely in all.
+    then likely in a few seeds, instead of being unlikely in all. For the same reason, some seeds repeat one race
+    between two long kinds, each time at another point.
     """
 
     def __init__(self, generator: Generator, options: Options) -> None:
@@ -57,6 +62,7 @@ class Planner:
         self._rng = Random(f"plan {options.seed}")
         self._operation_weights = self._choose_operations()
         self._fault_weights = self._choose_faults()
+        self._race = self._choose_race()
 
     def _choose_operations(self) -> dict[Builder, float]:
         share = self._rng.choice([0.15, 0.3, 0.6])
@@ -77,6 +83,14 @@ class Planner:
             if name in chosen or name in self._options.often
         }
 
+    def _choose_race(self) -> tuple[Builder, Builder] | None:
+        """Return the two kinds that this seed lets race again and again, if it does so."""
+        weights = {KINDS[kind]: weight for kind, weight in _LONG.items() if kind not in self._options.skip}
+        if not weights or not self._chance(_SHARE_OF_RACE_SEEDS * bool(self._options.pairs)):
+            return None
+        first = self._weighted(weights)
+        return first, first if self._chance(0.3) else self._weighted(weights)
+
     def _weighted(self, weights: Mapping[T, float]) -> T:
         return self._rng.choices(list(weights), list(weights.values()))[0]
 
@@ -92,13 +106,29 @@ class Planner:
                 if operation := self._generator.choose({KINDS[kind]: 1}, about):
                     about = [*about, *operation.about]
                     yield [self._request(operation)], [operation]
-        while plan := self._plan():
+        while plan := self._plan_race() or self._plan():
             # A step takes milliseconds, so replications and schedules would rarely have their turn.
             plan[0][0].at = self._weighted(_IDLE_SECONDS)
             yield plan
 
     def _request(self, operation: Operation) -> Request:
         return Request(kind=operation.kind, choices=list(operation.choices), through=self._rng.choice(MEMBERS))
+
+    def _plan_race(self) -> Plan | None:
+        """Usually return this seed's race, if it has one and the model allows it."""
+        if self._race is None or self._chance(0.25):
+            return None
+        first = self._generator.choose({self._race[0]: 1})
+        if first is None or first.is_alone or not first.about:
+            return None
+        second = self._generator.choose({self._race[1]: 1}, first.about, beside=first)
+        if second is None:
+            return None
+        held_at = self._request(second)
+        held_at.at = self._rng.choice(breakpoints.KINDS)
+        held_at.skips_repeats = True
+        held_at.count = self._rng.randint(1, self._rng.choice([2, 6]))
+        return [self._request(first), held_at], [first, second]
 
     def _plan(self) -> Plan | None:
         is_paired = self._chance(self._options.pairs)
