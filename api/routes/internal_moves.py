@@ -12,7 +12,9 @@ from lxdnode.api.route import ApiBlueprint
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.moves import live_machine
 from lxdnode.node.moves.target import HandoverRequest
+from lxdnode.node.records.failover import VolumeRef
 from lxdnode.node.records.lifecycle_events import attribute_to
+from lxdnode.node.storage import retirement
 
 blueprint = ApiBlueprint("internal_moves", __name__)
 
@@ -100,4 +102,13 @@ async def release_volume(request: ApiRequest) -> Response:
     if request.caller.member is None:
         raise Forbidden()
     await request.services.storage.shared.release_custom_volume(request.arguments["id"])
+    return empty()
+
+
+@blueprint.api_route("POST", retirement.PATH, permission=Permission.ADMIN, body=list[VolumeRef])
+async def confirm_originals(request: ApiRequest) -> Response:
+    """Confirm that this member has some volumes, before the calling member deletes its own copies of them."""
+    if request.caller.member is None:
+        raise Forbidden()
+    await request.services.storage.retirement.confirm(await request.json(list[VolumeRef]))
     return empty()

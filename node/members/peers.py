@@ -116,21 +116,22 @@ class Peers:
         async with self.connected(number) as stream:
             return await request(stream, method, path, body, headers)
 
-    async def query(self, number: int, path: str) -> HttpResponse:
-        """Send a GET request to a member, and wait for the response while the member sends heartbeats.
+    async def query(self, number: int, path: str, body: object = None) -> HttpResponse:
+        """Send a GET request to a member, or a POST with a `body`, and wait while the member sends heartbeats.
 
         A fixed deadline cannot tell a dead member from one that has many instances or little CPU time.
 
         Raises:
             Unavailable: The member is unreachable, or has not responded in two minutes.
         """
+        method = "GET" if body is None else "POST"
         with trio.move_on_after(_QUERY_LIMIT):
             response = await run_until(
-                partial(self.request, number, "GET", path), partial(self._wait_unreachable, number)
+                partial(self.request, number, method, path, body), partial(self._wait_unreachable, number)
             )
             if response is not None:
                 return response
-        raise Unavailable(f"Member {name_of(self._store.view(), number)} has not responded to GET {path}")
+        raise Unavailable(f"Member {name_of(self._store.view(), number)} has not responded to {method} {path}")
 
     async def _wait_unreachable(self, number: int) -> None:
         await trio.sleep(REACHABLE_WITHIN)

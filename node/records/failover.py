@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from typing import Literal
 
 from lxdnode.drivers.storage.base import Kind
+from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.records.storage import Volume
 from lxdnode.node.store.tables import Record, Table, View
 
@@ -111,6 +112,11 @@ class VolumeRef(Record, frozen=True):
     kind: Kind
     name: str
 
+    @property
+    def on_host(self) -> HostVolume:
+        """The storage driver's object for the volume."""
+        return HostVolume(self.kind, self.name)
+
 
 class Copy(Record, frozen=True):
     """A read-only copy of a volume.
@@ -190,12 +196,44 @@ class Divergence(Record, frozen=True):
     group: tuple[str, ...] = ()
 
 
+class Takeover(Record, frozen=True):
+    """Database record of a committed failover whose new member has yet to provide the volumes, keyed by a random ID.
+
+    That member works on exactly these instances and volumes, whatever is edited meanwhile.
+
+    Attributes:
+        member: ID of the new member.
+        instances: IDs of the instances.
+        volumes: Their root volumes and custom volumes, each after its snapshots.
+        copy: That of the handover.
+        divergences: The keys of the records for the old member's volumes.
+        source: ID of the old member.
+    """
+
+    member: int
+    source: int
+    instances: tuple[str, ...]
+    volumes: tuple[VolumeRef, ...]
+    copy: str = ""
+    divergences: tuple[str, ...] = ()
+
+
 LEASES = Table("leases", Lease)
 REPLICAS = Table("replicas", Replica)
 DIVERGENCES = Table("divergences", Divergence)
 DIVERGED = Table("diverged", Divergence)
 HANDOVERS = Table("handovers", Handover)
 FAILOVERS = Table("failovers", PastFailover)
+TAKEOVERS = Table("takeovers", Takeover)
+
+
+def takeover_of(view: View, id: str) -> str:
+    """Return the key of the unfinished takeover that has the instance or volume with an ID, or ""."""
+
+    def index() -> dict[str, str]:
+        return {volume.id: key for key, takeover in view.all(TAKEOVERS) for volume in takeover.volumes}
+
+    return view.cached(takeover_of, index).get(id, "")
 
 
 def pending_handover(view: View, id: str) -> Handover | None:

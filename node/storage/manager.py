@@ -35,6 +35,7 @@ from lxdnode.node.storage.instance_snapshots import SnapshotVolumes, instance_vo
 from lxdnode.node.storage.optimized_transfer import OptimizedTransfer
 from lxdnode.node.storage.pool_health import PoolHealth
 from lxdnode.node.storage.pools import Pools, recover_volume_rename
+from lxdnode.node.storage.retirement import Retirement
 from lxdnode.node.storage.shared_pools import SharedPools
 from lxdnode.node.storage.usage_monitor import UsageMonitor
 from lxdnode.node.storage.volume_backups import VolumeBackups
@@ -55,6 +56,7 @@ class Storage(Pools):
 
     def __init__(self, node: Node, images: Images) -> None:
         super().__init__(node)
+        self.retirement = Retirement(node, self)
         self.volumes = Volumes(node, self)
         self.copies = VolumeCopies(node, self, self.volumes)
         self.migrations = VolumeMigrations(node, self.volumes.snapshots, self.copies)

@@ -1,0 +1,126 @@
+"""Prove that a volume's original is safe, before another copy of the volume is deleted in its favour.
+
+The original is the copy on the member and in the pool that the volume's record names. A root volume has its instance's
+ID and record. An original is never retired, and a transaction that retires another copy conflicts with any change of
+the original's place. So two members cannot each delete their copy because the other has one.
+"""
+
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from typing import NamedTuple
+
+from lxdnode.drivers.storage.base import Kind
+from lxdnode.node.errors import NodeError, NotFound, Unavailable
+from lxdnode.node.http.connection import ConnectionBroken
+from lxdnode.node.members.db import name_of
+from lxdnode.node.records.failover import VolumeRef, takeover_of
+from lxdnode.node.records.instances import INSTANCES
+from lxdnode.node.records.storage import to_driver_volume
+from lxdnode.node.state import Node
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage.deletions import Retired
+from lxdnode.node.storage.pools import Pools
+from lxdnode.node.store.tables import Tx, View
+
+PATH = "/internal/originals"
+
+
+class NoOriginal(NodeError):
+    """A volume has no record any longer, so the copy that was to be retired may be its last."""
+
+
+class Original(NamedTuple):
+    """The copy of a volume that instances use, and the ID of the member that has it."""
+
+    member: int
+    volume: VolumeRef
+
+
+def original_of(view: View, id: str) -> Original | None:
+    """Return the original of the instance or custom volume with an ID, or None if it is gone or being deleted."""
+    if instance := view.get(INSTANCES, id):
+        root = VolumeRef(id, instance.pool, Kind.CONTAINER, instance.qualified_name)
+        return None if instance.phase == "deleting" else Original(instance.member, root)
+    with suppress(NotFound):
+        pool, record = volumes_db.locate(view, id)
+        if record.phase != "deleting":
+            return Original(record.member, VolumeRef(id, pool, Kind.CUSTOM, to_driver_volume(record).name))
+    return None
+
+
+def _originals(view: View, ids: Collection[str]) -> list[Original]:
+    originals = []
+    for id in sorted(ids):
+        original = original_of(view, id)
+        if original is None:
+            raise NoOriginal(f"The volume with the ID {id} has no record")
+        if takeover_of(view, id):
+            raise Unavailable(f"{name_of(view, original.member)} is still creating the {original.volume.on_host}")
+        originals.append(original)
+    return originals
+
+
+class Retirement:
+    """Both sides of the proof: that of the member which deletes a copy, and that of the original's holder."""
+
+    def __init__(self, node: Node, pools: Pools) -> None:
+        self._node = node
+        self._pools = pools
+
+    async def retire(self, ids: Collection[str], record: Callable[[Tx], None], request: str) -> Retired:
+        """Obtain the reason for deleting this member's other copies of some volumes.
+
+        The caller makes sure that its copies are not the originals, and that they have no write which the originals
+        lack. It deletes them right afterwards. After an error or a crash it calls this again, because the holders may
+        have failed meanwhile.
+
+        Args:
+            ids: The IDs of instances and custom volumes.
+            record: Records that the copies are retired. It raises if they have found a use.
+            request: Describes that transaction in the history.
+
+        Raises:
+            NoOriginal: A volume has no record. Keep its copy, unless a user has asked for its deletion.
+            Unavailable: There is no quorum, or a holder has not answered. Try again later.
+            NodeError: A holder lacks its volume.
+        """
+        store = self._node.store
+        await store.confirm()
+        originals = _originals(store.view(), ids)
+        holders = sorted({original.member for original in originals})
+        for holder in holders:
+            await self._ask(holder, [original.volume for original in originals if original.member == holder])
+
+        def retire(tx: Tx) -> None:
+            if _originals(tx, ids) != originals:
+                raise Unavailable("A volume has moved while its member was asked about it")
+            record(tx)
+
+        await store.transact(retire, requestor=f"member:{self._node.member}", request=request)
+        return Retired(tuple(name_of(store.view(), holder) for holder in holders))
+
+    async def _ask(self, holder: int, volumes: list[VolumeRef]) -> None:
+        if holder == self._node.member:
+            await self.confirm(volumes)
+            return
+        if holder not in self._node.members.reachable():
+            raise Unavailable(f"{name_of(self._node.store.view(), holder)} has the other copy, and is offline")
+        try:
+            response = await self._node.peers.query(holder, PATH, volumes)
+        except ConnectionBroken as error:
+            raise Unavailable(str(error)) from None
+        response.metadata()
+
+    async def confirm(self, volumes: Collection[VolumeRef]) -> None:
+        """Check that this member has volumes in pools that work. A volume is on disk before a record names it.
+
+        Raises:
+            NodeError, DriverError: A volume is missing, or its pool has failed.
+        """
+        member = name_of(self._node.store.view(), self._node.member)
+        for volume in volumes:
+            driver = self._pools.driver(volume.pool)
+            if failure := await driver.describe_failure():
+                raise NodeError(f"{member} has the other copy of the {volume.on_host}, but its pool fails: {failure}")
+            if not await driver.has_volume(volume.on_host):
+                raise NodeError(f"{member} should have the other copy of the {volume.on_host}, but it is missing")
