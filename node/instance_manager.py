@@ -29,7 +29,6 @@ from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.intents import (
     departures,
     drop_orphaned_intents,
-    drop_taken_over_intents,
     instances_awaiting_recovery,
 )
 from lxdnode.node.instances.lifecycle.autostart import Autostart
@@ -151,7 +150,7 @@ class InstanceManager:
 
         Requests wait until the daemon is ready. The locks also keep out what the daemon does by itself.
         """
-        await drop_taken_over_intents(self._node.local_state, self._node.store.view(), self._node.member)
+        await self.failover.diverged.drop_intents()
         steps: tuple[Callable[[], Awaitable[None]], ...] = (
             self._node.sagas.prepare,
             self._storage.recover,

@@ -15,7 +15,7 @@ from lxdnode.api.types.instances import FailoverPost
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import Forbidden, Invalid, Unavailable
-from lxdnode.node.failover import bound_addresses, copies, handover, status
+from lxdnode.node.failover import bound_addresses, copies, handover, replication, status
 from lxdnode.node.failover.copies import DataCopy
 from lxdnode.node.failover.replication import ReplicaRequest
 from lxdnode.node.failover.status import FailoverStatus
@@ -174,24 +174,22 @@ async def send_differences(request: ApiRequest) -> Response:
     volume = msgspec.convert(dict(request.query), VolumeRef)
     failover = request.services.instances.failover
     failover.diverged.check_settled(id, volume)
-    return raw(await failover.differences.send(id, volume, request.query["copy"], request.query["parent"]))
+    return raw(await failover.differences.send(volume, request.query["copy"], request.query["parent"]))
 
 
-@blueprint.api_route(
-    "POST", "/internal/containers/<id>/replica", permission=Permission.ADMIN, long_running=True, body=ReplicaRequest
-)
+@blueprint.api_route("POST", replication.PATH, permission=Permission.ADMIN, long_running=True, body=ReplicaRequest)
 async def receive_replica(request: ApiRequest) -> Response:
-    """Fetch the changes to an instance's volumes from the calling member. Responds when the replica is updated."""
+    """Fetch the changes to a group's volumes from the calling member. Responds when the replicas are updated."""
     if request.caller.member is None:
         raise Forbidden()
-    await request.services.instances.failover.receive(request.arguments["id"], await request.json(ReplicaRequest))
+    await request.services.instances.failover.receive(await request.json(ReplicaRequest))
     return empty()
 
 
-@blueprint.api_route("GET", "/internal/containers/<id>/replica", permission=Permission.ADMIN)
+@blueprint.api_route("GET", f"{replication.PATH}/<id>", permission=Permission.ADMIN)
 async def send_copy(request: ApiRequest) -> Response:
-    """Stream the read-only copy `copy` of one of an instance's volumes to its standby member."""
+    """Stream the read-only copy `copy` of a volume to its standby member."""
     if request.caller.member is None:
         raise Forbidden()
-    replication = request.services.instances.failover.replication
-    return raw(replication.stream(request.arguments["id"], request.query.get("copy", "")))
+    failover = request.services.instances.failover
+    return raw(failover.replication.stream(request.arguments["id"], request.query.get("copy", "")))

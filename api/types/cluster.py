@@ -156,7 +156,7 @@ class MemberRemoval(msgspec.Struct):
 
     Attributes:
         obstacles: The reasons for which a removal without force would be refused.
-        lost: The objects that a forced removal would drop from the database.
+        lost: The objects that a forced removal would drop from the database, each with the data that is given up.
         trash: The number of the member's entries in the trash. Only those in shared pools can outlast a removal.
     """
 

@@ -7,7 +7,7 @@ mistake loses nothing.
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 import msgspec
 import structlog
@@ -20,6 +20,7 @@ from lxdnode.node.cluster_admin.resource_hooks import ResourceManagers
 from lxdnode.node.cluster_admin.restore import RestoredDatabase
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, PreconditionFailed
 from lxdnode.node.exports import signing
+from lxdnode.node.failover import losses
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances.addresses import ports
 from lxdnode.node.machinery.local_state import log_recovery_errors
@@ -134,14 +135,19 @@ class Recovery:
         return _dropped(self._as_sole_member(self._node.log.state))
 
     def member_losses(self, name: str) -> list[str]:
-        """Describe the instances and custom volumes that forcibly removing a member would lose.
+        """Describe the objects that forcibly removing a member would drop, and what is left of their data.
 
         Raises:
             NotFound: There is no such member.
         """
         view = self._node.store.view()
         number = (member_db.joining(view, name) or member_db.get_by_name(view, name)).number
-        return [description for description, member in _inventory(view, view) if member == number]
+        members = self._node.members
+        lost = losses.diverged_data(view, number, members)
+        for item in (item for item in _inventory(view, view) if item.member == number):
+            rest = item.volume and f": {losses.of_volume(view, item.volume, number, members)}"
+            lost.append(item.description + rest)
+        return lost
 
     async def recover(self) -> RecoveryResult:
         """Recover from a loss of quorum by making this server the cluster's only member.
@@ -367,7 +373,7 @@ def _dropped(tx: Tx) -> list[str]:
     """Describe the objects of `_inventory` that a transaction deletes, and the network forwards."""
     before = View(tx.state)
     left = set(_inventory(tx, before))
-    dropped = [item[0] for item in _inventory(before, before) if item not in left]
+    dropped = [item.description for item in _inventory(before, before) if item not in left]
     for id, network in before.all(NETWORKS):
         for key, forward in before.all(FORWARDS, id):
             if tx.get(FORWARDS, key, id) is None:
@@ -376,22 +382,37 @@ def _dropped(tx: Tx) -> list[str]:
     return dropped
 
 
-def _inventory(view: View, names: View) -> Iterator[tuple[str, int | None]]:
-    """Yield (description, member ID) for each object with data outside the database. The ID is None for images.
+class _Item(NamedTuple):
+    """An object with data outside the database.
+
+    Attributes:
+        member: ID of the member that has it, or None for an image.
+        volume: Its ID if it is an instance or a custom volume, or "".
+    """
+
+    description: str
+    member: int | None
+    volume: str = ""
+
+
+def _inventory(view: View, names: View) -> Iterator[_Item]:
+    """Yield each object with data outside the database.
 
     Args:
         names: The database from which to take the members' names.
     """
-    for _, instance in view.all(INSTANCES):
-        yield f"instance {instance.qualified_name} of {member_db.name_of(names, instance.member)}", instance.member
+    for id, instance in view.all(INSTANCES):
+        owner = member_db.name_of(names, instance.member)
+        yield _Item(f"instance {instance.qualified_name} of {owner}", instance.member, id)
     for pool_id, pool in view.all(POOLS):
-        for _, volume in view.all(VOLUMES, pool_id):
+        for id, volume in view.all(VOLUMES, pool_id):
             if volume.kind == "custom":
                 name = qualify(volume.project, volume.name)
-                yield f"volume {pool.name}/{name} of {member_db.name_of(names, volume.member)}", volume.member
+                owner = member_db.name_of(names, volume.member)
+                yield _Item(f"volume {pool.name}/{name} of {owner}", volume.member, id)
     for _, entry in view.all(TRASH):
         if trash.is_restorable(view, entry):
             owner = member_db.name_of(names, entry.member)
-            yield f"deleted {entry.type} {entry.name} ({entry.stored_as}) of {owner}", entry.member
+            yield _Item(f"deleted {entry.type} {entry.name} ({entry.stored_as}) of {owner}", entry.member)
     for fingerprint in image_db.all_fingerprints(view):
-        yield f"image {fingerprint[:12]}", None
+        yield _Item(f"image {fingerprint[:12]}", None)

@@ -13,7 +13,7 @@ from lxdnode.node.instances.placement import placement
 from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members.db import name_of
 from lxdnode.node.moves import volumes
-from lxdnode.node.records.failover import REPLICAS
+from lxdnode.node.records.failover import replicas_of
 from lxdnode.node.records.instances import INSTANCES, STOPPED, Expanded, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
@@ -88,7 +88,9 @@ def decide(
         node,
         exclude={instance.record.member, *obstacles},
         planned=list(planned),
-        preferred={int(member) for member, one in view.all(REPLICAS, instance.id) if one.state != "discarded"},
+        preferred={
+            member for member, replica in replicas_of(view, instance.id).items() if not replica.is_being_deleted
+        },
         needs_memory=any(one.status.state != STOPPED or policy.should_run(one) for one in group),
         companions=[volumes.workload(view, one, is_live=False) for one in others],
     )

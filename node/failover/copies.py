@@ -1,18 +1,17 @@
 """Queries and transaction functions for the copies that failovers leave behind: diverged data and old replicas."""
 
 import re
-from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal
-from weakref import WeakKeyDictionary
 
 import msgspec
 
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import Invalid, NodeError, NotFound
-from lxdnode.node.failover import db
+from lxdnode.node.failover import db, replica_db, takeover_db
+from lxdnode.node.failover.inventory import copies_of, divergences
 from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.machinery.timeutil import to_datetime
 from lxdnode.node.members.db import name_of
@@ -21,13 +20,14 @@ from lxdnode.node.records.failover import (
     DIVERGED,
     DIVERGENCES,
     FAILOVERS,
+    HANDOVERS,
     OLD_REPLICA,
     REPLICAS,
+    TAKEOVERS,
     Divergence,
     Replica,
     VolumeRef,
-    pending_handover,
-    replicas_of,
+    set_replica,
 )
 from lxdnode.node.records.instances import INSTANCES, Expanded
 from lxdnode.node.records.projects import project_flag, project_id, split_qualified
@@ -96,18 +96,17 @@ def suffix_of(name: str) -> str:
 
 def entries(view: View) -> Iterator[Entry]:
     """Yield all records of diverged data, except those whose project is gone. A new one may have its name."""
-    for table in (DIVERGENCES, DIVERGED):
-        for member in view.state.groups(table.name):
-            for key, record in view.all(table, member):
-                entry = Entry(int(member), key, record, table is DIVERGED)
-                current = project_id(view, entry.project)
-                if current and record.project in ("", current):
-                    yield entry
+    for table, member, key, record in divergences(view):
+        entry = Entry(member, key, record, table is DIVERGED)
+        current = project_id(view, entry.project)
+        if current and record.project in ("", current):
+            yield entry
 
 
 def is_shown(record: Divergence, *, is_kept: bool) -> bool:
     """Return whether a record is for volumes that hold, or may hold, writes which their instance lacks."""
-    return bool(record.volumes) and not record.is_discarded and (is_kept or record.transfer == "partial")
+    is_given_up = record.is_discarded or record.is_retired
+    return bool(record.volumes) and not is_given_up and (is_kept or record.transfer == "partial")
 
 
 def listed(view: View) -> list[Entry]:
@@ -166,16 +165,14 @@ def command(words: str, project: str) -> str:
     return f'"lxd-node failover {words}{project_flag(project)}"'
 
 
-_indexes: WeakKeyDictionary[View, dict[str, list[Entry]]] = WeakKeyDictionary()
-"""By snapshot, the result of `listed` by instance ID. The status of all instances would otherwise be quadratic."""
-
-
-def _of_instance(view: View, id: str) -> list[Entry]:
-    if view not in _indexes:
-        _indexes[view] = defaultdict(list)
+def _of_instance(view: View, id: str) -> Sequence[Entry]:
+    def index() -> dict[str, list[Entry]]:  # The status of all instances would otherwise be quadratic.
+        by_instance = dict[str, list[Entry]]()
         for entry in listed(view):
-            _indexes[view][entry.record.container].append(entry)
-    return _indexes[view][id]
+            by_instance.setdefault(entry.record.container, []).append(entry)
+        return by_instance
+
+    return view.cached(_of_instance, index).get(id, ())
 
 
 def diverged_data_of(view: View, id: str, members: Members) -> list[DataCopy]:
@@ -204,37 +201,39 @@ def _candidates(view: View, instance: Expanded, members: Members) -> list[tuple[
         return []
     if not failover_policy.needs_replica(view, instance):
         return []
-    obstacles = db.standby_obstacles(view, instance, members)
+    obstacles = replica_db.standby_obstacles(view, instance, members)
     group = groups.of(view, instance)
-    replicas = [one for one in db.group_replicas(view, group) if one.replica.copies]
-    if any(one.member in reachable and not obstacles[one.member] and one.is_usable for one in replicas):
+    replicas = replica_db.group_replicas(view, group)
+    if any(found.is_usable and found.member in reachable and not obstacles[found.member] for found in replicas):
         return []
-    found = [
-        (entry.member, entry.key, describe(view, entry, members))
-        for entry in _of_instance(view, instance.id)
-        if entry.member != owner and entry.record.states  # Without states, a takeover had not finished there.
-    ]
-    for member, replica in ((one.member, one.replica) for one in replicas):
-        location = name_of(view, member)
-        problem = "" if member in reachable else f"{location} is offline"
-        until = to_datetime(replica.taken_at)
+    # Without states, a takeover had not finished on that member.
+    entries = (entry for entry in _with_data_of(view, instance) if entry.record.states)
+    candidates = [(entry.member, entry.key, describe(view, entry, members)) for entry in entries]
+    for found in replicas:
+        location = name_of(view, found.member)
+        problem = "" if found.member in reachable else f"{location} is offline"
+        until = to_datetime(found.taken_at)
         copy = DataCopy(
             f"replica-on-{location}", "replica", instance.name, instance.project, location, None, until, [], problem
         )
-        found.append((member, OLD_REPLICA, copy))
-    for member, choice, copy in (one for one in found if not one[2].problem):
-        obstacle = obstacles[member]
-        copy.problem = f"{copy.location} {obstacle}" if obstacle else _missing_data(view, group, member, choice)
-    return sorted(found, key=lambda one: one[2].until, reverse=True)
+        candidates.append((found.member, OLD_REPLICA, copy))
+    for member, choice, copy in candidates:
+        obstacle = obstacles[member] and f"{copy.location} {obstacles[member]}"
+        copy.problem = copy.problem or obstacle or _missing_data(view, group, member, choice)
+    return sorted(candidates, key=lambda candidate: candidate[2].until, reverse=True)
+
+
+def _with_data_of(view: View, instance: Expanded) -> list[Entry]:
+    """Return the diverged data on other members that has an instance's root volume, or else its first local one."""
+    volumes = replica_db.replicated_ids(view, [instance])[:1]
+    keys = {copy.key for id in volumes for copy in copies_of(view, id) if copy.member != instance.record.member}
+    return [entry for entry in listed(view) if entry.key in keys and entry.project == instance.project]
 
 
 def _missing_data(view: View, group: list[Expanded], member: int, choice: str) -> str:
-    """Return what a member lacks to start a group from the copy `choice` of one of its instances, or ""."""
+    """Return what a member lacks to start a group from the `copy` of a handover, or ""."""
     try:
-        for one in db.with_replica(view, group):
-            data = db.data_to_start(view, one.id, member, db.matching_copy(view, one, member, choice))
-            if name := db.missing_volume(view, one, data):
-                return f'it lacks the volume "{name}"'
+        takeover_db.data_to_start(view, replica_db.replicated_ids(view, group), member, choice)
     except NodeError as error:
         return str(error)
     return ""
@@ -264,8 +263,8 @@ def choose(view: View, instance: Expanded, members: Members, name: str) -> tuple
 def advice(view: View, instance: Expanded) -> str:
     """Return the sentence to append to the reason why a fenced instance cannot fail over, or ""."""
     owner = instance.record.member
-    has_old_replica = any(replica.is_outdated for _member, replica in replicas_of(view, instance.id))
-    if not (has_old_replica or any(entry.member != owner for entry in _of_instance(view, instance.id))):
+    has_old_replica = any(found.is_outdated for found in replica_db.group_replicas(view, groups.of(view, instance)))
+    if not (has_old_replica or _with_data_of(view, instance)):
         return ""
     force = command(f"force {instance.name}", instance.project)
     return f". It is down until {name_of(view, owner)} returns, or until you start an older copy with {force}"
@@ -281,41 +280,47 @@ def pending(view: View, member: int, key: str) -> Divergence:
     return record
 
 
-def discard_unchanged(tx: Tx, member: int, compared: Mapping[str, Divergence]) -> None:
+def retire_unchanged(tx: Tx, member: int, compared: Mapping[str, Divergence]) -> None:
     """Record that nothing has diverged in the volumes that a member is setting aside, so that nothing was lost.
 
     Args:
-        compared: The records of a group before the comparison, by key. A failover to an older copy since then voids
-            the result.
+        compared: The records of a group before the comparison, by key.
+
+    Raises:
+        NodeError: A failover to an older copy since then has voided the result.
     """
-    if any(pending(tx, member, key) != record for key, record in compared.items()):
-        return
     for key, record in compared.items():
-        tx.put(DIVERGENCES, key, msgspec.structs.replace(record, is_discarded=True), str(member))
+        if pending(tx, member, key) != record:
+            raise NodeError("The instance has failed over to an older copy")
+        transfer = "replicated" if record.transfer == "partial" else record.transfer
+        tx.put(DIVERGENCES, key, msgspec.structs.replace(record, is_retired=True, transfer=transfer), str(member))
         past = tx.get(FAILOVERS, record.container)
         if past and record.states and (past.source, past.lost_since, past.copy) == (member, record.since, ""):
             tx.put(FAILOVERS, record.container, msgspec.structs.replace(past, lost_since=0.0))
 
 
 def record_kept(
-    tx: Tx, member: int, key: str, volumes: Collection[VolumeRef], replica: Replica | None, *, is_compared: bool
+    tx: Tx, member: int, key: str, volumes: Collection[VolumeRef], replicas: Mapping[str, Replica], *, has_changed: bool
 ) -> None:
     """Record that a member has set its old data aside.
 
     Args:
         volumes: Those that it keeps under their new names.
-        replica: What it has made of the common copies, unless it had a replica already.
-        is_compared: They are kept because they have changed, and not merely because the new member is offline.
+        replicas: What it has made of the common copies, by volume ID, unless it had a replica already.
+        has_changed: They are kept because they have changed, and not merely because the new member is offline.
     """
-    group = str(member)
     record = pending(tx, member, key)
-    tx.delete(DIVERGENCES, key, group)
+    tx.delete(DIVERGENCES, key, str(member))
     if volumes:
-        kept = msgspec.structs.replace(record, volumes=tuple(volumes), backups={}, copies={})
-        tx.put(DIVERGED, key, msgspec.structs.replace(kept, transfer="partial") if is_compared else kept, group)
-    if replica and tx.get(REPLICAS, group, record.container) is None:
-        is_wanted = db.is_wanted_as_standby(tx, record.container, member)
-        tx.put(REPLICAS, group, replica if is_wanted else Replica(state="discarded"), record.container)
+        transfer = "partial" if has_changed else record.transfer
+        kept = msgspec.structs.replace(
+            record, volumes=tuple(volumes), backups={}, copies={}, transfer=transfer, is_retired=False
+        )
+        tx.put(DIVERGED, key, kept, str(member))
+    for id, replica in replicas.items():
+        if tx.get(REPLICAS, str(member), id) is None:
+            is_wanted = replica_db.is_wanted_as_standby(tx.peek, id, member)
+            set_replica(tx, id, member, replica, state=replica.state if is_wanted else "spare")
 
 
 def claim(tx: Tx, project: str, name: str) -> Entry:
@@ -326,10 +331,10 @@ def claim(tx: Tx, project: str, name: str) -> Entry:
         Invalid: A forced failover is starting it.
     """
     entry = find(tx.peek, project, name)
-    id = entry.record.container
     tx.get(entry.table, entry.key, str(entry.member))  # A concurrent change must cause a conflict.
-    handover = pending_handover(tx, id)
-    if entry.key in (handover and handover.copy, db.chosen_copy(tx, id, entry.member)):
+    chosen = {handover.copy for _id, handover in tx.all(HANDOVERS) if not handover.error}
+    chosen |= {takeover.copy for _key, takeover in tx.all(TAKEOVERS)}
+    if not chosen.isdisjoint(entry.record.group or (entry.key,)):
         raise Invalid(f'Diverged data "{name}" is being started by a forced failover')
     return entry
 

@@ -14,7 +14,7 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError, Unavailable, error_message
 from lxdnode.node.failover.diverged import IDLE_TIMEOUT
-from lxdnode.node.failover.replication import SENT, Replication, host_volume, replicas_in
+from lxdnode.node.failover.replication import SENT, Replication, replicas_in
 from lxdnode.node.failover.standby import RECEIVED
 from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.records.failover import Divergence, VolumeRef
@@ -44,7 +44,7 @@ class Differences:
         """
         peers = self._node.peers
         names = {}
-        async with self._node.locks.hold_named(RECEIVED + left.container, "failover"):
+        async with self._node.locks.hold_all_named((RECEIVED + id for id in left.volume_ids), "failover"):
             for volume in (volume for volume in left.volumes if not volume.kind.is_snapshot):
                 receive = partial(self._receive, member, left, volume)
                 try:
@@ -69,12 +69,12 @@ class Differences:
                 if exchange.status != 200:
                     raise NodeError(f"The old member returned HTTP status {exchange.status}")
                 replicas = replicas_in(self._storage, volume.pool)
-                await replicas.receive(RECEIVED + left.container, name, parent, _extending(idle, exchange.chunks()))
+                await replicas.receive(RECEIVED + volume.id, name, parent, _extending(idle, exchange.chunks()))
             return name
         return None
 
-    async def send(self, id: str, volume: VolumeRef, name: str, parent: str) -> AsyncGenerator[bytes, None]:
-        """On the old member, capture one of an instance's volumes as the copy `name`, and return its stream.
+    async def send(self, volume: VolumeRef, name: str, parent: str) -> AsyncGenerator[bytes, None]:
+        """On the old member, capture a volume as the copy `name`, and return its stream.
 
         Raises:
             NodeError, DriverError: The pool cannot take a snapshot.
@@ -82,9 +82,9 @@ class Differences:
         if failure := await self._storage.driver(volume.pool).describe_failure():
             raise NodeError(failure)
         replicas = replicas_in(self._storage, volume.pool)
-        async with self._replication.preempted(id):
-            await replicas.capture(SENT + id, name, host_volume(volume))
-        return replicas.send(SENT + id, name, parent)
+        async with self._replication.preempted([volume.id]):
+            await replicas.capture(SENT + volume.id, name, volume.on_host)
+        return replicas.send(SENT + volume.id, name, parent)
 
 
 async def _extending(idle: trio.CancelScope, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:

@@ -1,7 +1,7 @@
 """Handle the volumes that a failover has left on the old member: fetch their files, then delete or keep them."""
 
 import uuid
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from urllib.parse import urlencode
@@ -12,10 +12,11 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import fsutil, rsync
-from lxdnode.drivers.storage.base import Kind, Volume
+from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import NodeError, NotFound, Unavailable, error_message
-from lxdnode.node.failover import copies, db
-from lxdnode.node.failover.replication import SENT, Replication, all_replicas, host_volume, replicas_in
+from lxdnode.node.failover import copies, db, replica_db
+from lxdnode.node.failover.inventory import copies_of
+from lxdnode.node.failover.replication import SENT, Replication, all_replicas, replicas_in
 from lxdnode.node.failover.standby import RECEIVED, keep_as_replica
 from lxdnode.node.http.operation_websockets import Socket
 from lxdnode.node.instances import failover_policy, intents, states
@@ -29,18 +30,21 @@ from lxdnode.node.moves import live_sync
 from lxdnode.node.records.failover import (
     DIVERGED,
     DIVERGENCES,
-    FAILING_OVER,
-    FAILOVERS,
     REPLICAS,
+    TAKEOVERS,
     Copy,
     Divergence,
     Replica,
+    Takeover,
     VolumeRef,
+    by_volume,
+    has_diverged,
+    takeover_of,
 )
-from lxdnode.node.records.instances import INSTANCES, Expanded
 from lxdnode.node.state import Node
-from lxdnode.node.storage import volume_snapshots, volumes_db
+from lxdnode.node.storage import deletions, volume_snapshots, volumes_db
 from lxdnode.node.storage.manager import Storage
+from lxdnode.node.storage.retirement import NoOriginal, original_of
 from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)
@@ -48,6 +52,8 @@ IDLE_TIMEOUT = 300.0
 """Seconds without data after which the old member's disk counts as hung. rsync computes checksums in silence."""
 _STARTUP_TIMEOUT = 30.0
 _RETRY_INTERVAL = 0.5
+_LEFTOVERS = Replica(state="spare")
+"""The record that has a member delete whatever is left in a volume's set of received copies."""
 
 
 class DivergedData:
@@ -58,21 +64,20 @@ class DivergedData:
         self._storage = storage
         self._runner = runner
         self._replication = replication
+        self._interrupted = set[str]()
+        """IDs of the instances whose intent records have been dropped, until their volumes are set aside."""
 
     # On the new member
 
-    async def find_newer(self, id: str) -> tuple[int, Divergence] | None:
-        """Return an instance's old member and its volumes, or None if they have nothing newer or it is offline."""
-        node = self._node
-        view = node.store.view()
-        past = view.get(FAILOVERS, id)
-        if past is None or not past.lost_since or past.source not in node.members.reachable():
-            return None
-        left = next((left for _key, left in view.all(DIVERGENCES, str(past.source)) if left.container == id), None)
-        if left is None or not left.states:
-            return None
-        await self._wait_until_serving(past.source)
-        return past.source, left
+    async def find_newer(self, takeover: Takeover) -> dict[str, Divergence]:
+        """Return the records of the old member's volumes by key, or none if it has nothing newer or is offline."""
+        view = self._node.store.view()
+        found = {key: view.get(DIVERGENCES, key, str(takeover.source)) for key in takeover.divergences}
+        records = {key: left for key, left in found.items() if left and (left.states or not left.volumes)}
+        if not found or len(records) < len(found) or takeover.source not in self._node.members.reachable():
+            return {}
+        await self._wait_until_serving(takeover.source)
+        return records
 
     async def fetch(self, member: int, left: Divergence, done: Collection[str]) -> None:
         """Update the volumes that were created from a replica, except the IDs `done`, with the files on `member`.
@@ -96,7 +101,7 @@ class DivergedData:
 
     async def _receive(self, id: str, member: int, volume: VolumeRef) -> bool:
         query = urlencode({"id": volume.id, "pool": volume.pool, "kind": volume.kind.value, "name": volume.name})
-        async with self._storage.driver(volume.pool).mounted(host_volume(volume)) as path:
+        async with self._storage.driver(volume.pool).mounted(volume.on_host) as path:
             await fsutil.prepare_for_rsync(path)
             async with (
                 self._node.peers.connected(member) as stream,
@@ -109,54 +114,54 @@ class DivergedData:
         return True
 
     async def keep_parents(self, id: str) -> None:
-        """Turn the replica from which an instance was taken over into parent copies, before it is disposed of."""
+        """Turn the replica from which a volume was taken over into a parent copy, before it is disposed of."""
         node = self._node
 
         def is_needed() -> bool:
             view = node.store.view()
             replica = view.get(REPLICAS, str(node.member), id)
-            instance = view.get(INSTANCES, id)
-            if not (replica and replica.state == "discarded" and instance and instance.member == node.member):
+            if not (replica and replica.state == "spare"):
                 return False
-            return not {copy.name for copy in replica.copies}.isdisjoint(one.name for one in db.common_copies(view, id))
+            original = original_of(view, id)
+            common = {copy.name for copy in replica_db.common_copies(view, id)}
+            is_own = original is not None and original.member == node.member
+            return is_own and any(copy.name in common for copy in replica.copies)
 
         if is_needed():
             async with node.locks.hold_named(SENT + id, "failover"), node.locks.hold_named(RECEIVED + id, "failover"):
                 for replicas in all_replicas(self._storage) if is_needed() else ():
                     await replicas.rename(RECEIVED + id, SENT + id)
 
-    def _sources(self, instance: Expanded, key: str) -> list[tuple[VolumeRef, Volume]]:
-        """Return each of an instance's volumes that the diverged data `key` has, with its counterpart there."""
-        view = self._node.store.view()
-        data = db.data_to_start(view, instance.id, self._node.member, key)
-        divergence = view.get(DIVERGED, key, str(self._node.member))
-        assert divergence is not None
-        volumes = (volume for group in db.replicated_volumes(view, instance, incomplete=True) for volume in group)
-        return [(one, copies.stored(copy.volume, divergence)) for one in volumes if (copy := db.copy_of(data, one))]
+    async def check_startable(self, chosen: Iterable[Divergence]) -> None:
+        """Check that this member has the volumes of some diverged data."""
+        for left in chosen:
+            for volume in filter(self._has_pool, left.volumes):
+                driver = self._storage.driver(volume.pool)
+                if not await driver.has_volume(source := copies.stored(volume, left)):
+                    raise NodeError(f"The diverged data is missing from {driver.location(source)}")
 
-    async def check_startable(self, instance: Expanded, key: str) -> None:
-        """Check that the diverged data `key` is present, and that the names of the instance's volumes are free here."""
-        for volume, source in self._sources(instance, key):
+    async def create_volumes(self, volumes: Iterable[VolumeRef], chosen: Iterable[Divergence]) -> None:
+        """Clone volumes and snapshots from diverged data, replacing those of an interrupted attempt."""
+        sources = {volume.id: copies.stored(volume, left) for left in chosen for volume in left.volumes}
+        for volume in volumes:
             driver = self._storage.driver(volume.pool)
-            if not await driver.has_volume(source):
-                raise NodeError(f"The diverged data is missing from {driver.location(source)}")
-            if await driver.has_volume(host_volume(volume)):
-                location = driver.location(host_volume(volume))
-                raise NodeError(f'An orphaned volume is in the way: adopt {location}, or delete it with "forget"')
-
-    async def create_volumes(self, instance: Expanded, key: str) -> None:
-        """Clone an instance's volumes from the diverged data `key`, replacing those of an interrupted attempt."""
-        for volume, source in self._sources(instance, key):
-            driver = self._storage.driver(volume.pool)
-            await driver.delete_volume(host_volume(volume))
-            await fsutil.sync(await driver.copy_volume(source, host_volume(volume)))
+            await deletions.delete_volume(driver, volume.on_host, deletions.Scratch())
+            await fsutil.sync(await driver.copy_volume(sources[volume.id], volume.on_host))
 
     # On the old member
+
+    async def drop_intents(self) -> None:
+        """Give up the interrupted work on instances that have been taken over. Their files may be half changed."""
+        node = self._node
+        interrupted = intents.instances_with_intents(node.local_state)
+        self._interrupted |= {id for id in interrupted if has_diverged(node.store.view(), node.member, id)}
+        await intents.drop_taken_over_intents(node.local_state, node.store.view(), node.member)
 
     def check_settled(self, id: str, volume: VolumeRef) -> None:
         """Raise NodeError if one of an instance's volumes must not be sent, because it was being changed in a crash."""
         local_state = self._node.local_state
-        if id in intents.instances_with_intents(local_state) or volume_snapshots.has_intents(local_state, volume.id):
+        interrupted = self._interrupted | intents.instances_with_intents(local_state)
+        if id in interrupted or volume_snapshots.has_intents(local_state, volume.id):
             raise NodeError("An interrupted operation has left the instance's files in an unknown state")
 
     async def send(self, id: str, volume: VolumeRef, socket: Socket) -> None:
@@ -165,37 +170,40 @@ class DivergedData:
         driver = self._storage.driver(volume.pool)
 
         async def check_readable() -> None:  # An empty mount point would empty the receiver's volume.
-            if not await driver.is_readable(host_volume(volume)):
-                raise NotFound(f"This member cannot read the {host_volume(volume)}")
+            if not await driver.is_readable(volume.on_host):
+                raise NotFound(f"This member cannot read the {volume.on_host}")
 
         await check_readable()
         channel = FilesystemChannel(socket)
-        await rsync.send(driver.path(host_volume(volume)), channel, features=live_sync.features(is_last=True))
+        await rsync.send(driver.path(volume.on_host), channel, features=live_sync.features(is_last=True))
         await check_readable()
         await channel.send_eof()  # A second one, which tells the receiver that every file could be read.
 
     async def set_aside(self, key: str) -> None:
-        """Rename the volumes of a divergence, or delete them if nothing has diverged.
+        """Rename the volumes that a failover has left of a group, or delete them if nothing has diverged.
 
-        What they have in common with the instance becomes an outdated replica, from which this member can catch up.
+        What they have in common with the instances becomes outdated replicas, from which this member can catch up.
         """
         node = self._node
         await node.store.confirm()
         if (divergence := node.store.view().get(DIVERGENCES, key, str(node.member))) is None:
             return
-        is_taken_over = await self._wait_for_takeover(divergence.container)
         keys = divergence.group or (key,)
-        ids = [one.container for one in self._pending(keys).values()]
-        async with self._replication.preempted(*ids), node.locks.hold_together(ids, (), Action.MOVE):
+        instances = [left.container for left in self._pending(keys).values()]
+        volumes = [id for left in self._pending(keys).values() for id in left.volume_ids]
+        is_taken_over = await self._wait_for_takeover(volumes)
+        async with node.locks.hold_together(instances, (), Action.MOVE), self._replication.preempted(volumes):
             pending = self._pending(keys)
             if divergence.is_replica:
-                await self._set_replica_aside(key, divergence)
+                for pending_key, left in pending.items():
+                    await self._set_replica_aside(pending_key, left)
             elif pending:
                 await self._set_group_aside(pending, is_taken_over=is_taken_over, is_whole=len(pending) == len(keys))
-        for id in ids:
-            instance = node.store.view().get(INSTANCES, id)
-            if instance is None or instance.member != node.member:
-                await self._replication.forget(id)
+        self._interrupted.difference_update(instances)
+        for id in volumes:
+            original = original_of(node.store.view(), id)
+            if original is None or original.member != node.member:
+                await self._replication.delete_parents(id)
 
     def _pending(self, keys: Collection[str]) -> dict[str, Divergence]:
         records = self._node.store.view().all(DIVERGENCES, str(self._node.member))
@@ -208,70 +216,97 @@ class DivergedData:
             is_whole: None of them has been set aside yet.
         """
         node = self._node
-        await intents.drop_taken_over_intents(node.local_state, node.store.view(), node.member)
-        left = {key: list(filter(self._is_left, one.volumes)) for key, one in pending.items()}
+        await self.drop_intents()
+        left = {key: list(filter(self._is_left, record.volumes)) for key, record in pending.items()}
         for volume in (volume for volumes in left.values() for volume in volumes if volume.kind is Kind.CONTAINER):
             await self._runner.kill_by_name(volume.name)
-        undecided = {key: one for key, one in pending.items() if not one.is_discarded}
-        is_spare = is_taken_over and is_whole and bool(undecided)
-        for key, one in undecided.items():
-            is_spare = is_spare and (one.transfer == "fetched" or await self._is_unchanged(left[key], one))
-        if is_spare:
-            # Committed first, because the next steps take away what an attempt after a crash would compare.
-            verdict = partial(copies.discard_unchanged, member=node.member, compared=undecided)
-            names = ", ".join(one.name for one in undecided.values())
-            await self._transact(verdict, f"find that no data of instance {names} has diverged")
-        for key, one in pending.items():
-            await self._set_volumes_aside(key, one, left[key], is_compared=is_taken_over and key in undecided)
+        undecided = {key: record for key, record in pending.items() if not record.is_discarded}
+        has_changed = False
+        for key, record in undecided.items() if is_taken_over else ():
+            if not (has_changed or record.is_retired):
+                is_equal = record.transfer == "fetched" or await self._is_unchanged(left[key], record)
+                has_changed = not (is_whole and is_equal)
+        retired = await self._retire(undecided) if undecided and is_taken_over and not has_changed else None
+        for key, record in pending.items():
+            is_discarded = copies.pending(node.store.view(), node.member, key).is_discarded
+            reason = deletions.Requested() if is_discarded else retired
+            await self._set_volumes_aside(key, record, left[key], reason, has_changed=has_changed)
+
+    async def _retire(self, unchanged: dict[str, Divergence]) -> deletions.Retired | None:
+        """Return the proof that old volumes in which nothing has diverged can be deleted, or None if there is none.
+
+        The verdict is committed first, because the next steps take away what an attempt after a crash would compare.
+        """
+        ids = [id for record in unchanged.values() for id in record.volume_ids]
+        verdict = partial(copies.retire_unchanged, member=self._node.member, compared=unchanged)
+        names = ", ".join(record.name for record in unchanged.values())
+        try:
+            return await self._storage.retirement.retire(
+                ids, verdict, f"find that no data of instance {names} has diverged"
+            )
+        except Unavailable:
+            raise
+        except (NodeError, DriverError) as error:
+            logger.warning("keeping the old data of an instance", instance=names, reason=error_message(error))
+            return None
 
     async def _set_volumes_aside(
-        self, key: str, divergence: Divergence, volumes: list[VolumeRef], *, is_compared: bool
+        self,
+        key: str,
+        divergence: Divergence,
+        volumes: list[VolumeRef],
+        reason: deletions.Reason | None,
+        *,
+        has_changed: bool,
     ) -> None:
+        """Delete one instance's old volumes for a reason, or rename them if there is none."""
         node = self._node
-        id = divergence.container
-        is_discarded = copies.pending(node.store.view(), node.member, key).is_discarded
-        async with node.locks.hold_named(RECEIVED + id, "failover"):
-            replica = await self._keep_common(key, divergence, volumes)
+        ids = divergence.volume_ids
+        async with node.locks.hold_all_named((RECEIVED + id for id in ids), "failover"):
+            replicas = {id: await self._keep_common(key, divergence, id, volumes) for id in ids}
             for volume in volumes:
-                await self._remove(volume, None if is_discarded else copies.stored(volume, divergence))
+                await self._remove(volume, divergence, reason)
             if divergence.backups:
-                name = db.diverged_name(Kind.CONTAINER, divergence.name, id, divergence.suffix)
+                name = db.diverged_name(Kind.CONTAINER, divergence.name, divergence.container, divergence.suffix)
                 kept = backup_paths.set_aside(node.directory, divergence.backups, name)
                 logger.warning("keeping the backups of an instance that has failed over", path=str(kept))
-            await self._record_kept(key, divergence, replica, is_compared=is_compared)
+            await self._record_kept(key, divergence, replicas, has_changed=has_changed)
 
-    async def _keep_common(self, key: str, divergence: Divergence, volumes: list[VolumeRef]) -> Replica | None:
-        """Make a replica from the last state that was replicated. Return None if this member has one already."""
-        id = divergence.container
-        if self._node.store.view().get(REPLICAS, str(self._node.member), id):
+    async def _keep_common(self, key: str, divergence: Divergence, id: str, present: list[VolumeRef]) -> Replica | None:
+        """Make a replica from a volume's last state that was replicated. Return None if this member has one already."""
+        view = self._node.store.view()
+        if view.get(REPLICAS, str(self._node.member), id):
             return None
-        # The names are new, because ZFS may still have the earlier copies, but the same in each attempt.
-        snapshots = [
-            Copy(volume, uuid.uuid5(uuid.UUID(key), volume.id).hex)
-            for volume in volumes
-            if volume.kind.is_snapshot and volume.id in divergence.copies
-        ]
-        replica = Replica((*snapshots, *divergence.common.copies), divergence.common.taken_at, "superseded", True)
-        if divergence.common.copies and db.is_wanted_as_standby(self._node.store.view(), id, self._node.member):
+        common = divergence.common.get(id)
+        if common and replica_db.is_wanted_as_standby(view, id, self._node.member):
+            # The names are new, because ZFS may still have the earlier copies, but the same in each attempt.
+            snapshots = [
+                Copy(snapshot, uuid.uuid5(uuid.UUID(key), snapshot.id).hex)
+                for snapshot in by_volume(divergence.volumes)[id][:-1]
+                if snapshot in present and snapshot.id in divergence.copies
+            ]
+            replica = Replica((*snapshots, *common.copies), common.taken_at, "superseded", is_outdated=True)
             try:
                 await keep_as_replica(self._storage, id, replica)
                 return replica
             except (NodeError, DriverError, OSError) as error:
                 logger.info("the next replication will be a full copy", id=id, error=error_message(error))
-        return Replica(state="discarded")
+        return _LEFTOVERS
 
     async def _set_replica_aside(self, key: str, divergence: Divergence) -> None:
-        name = RECEIVED + divergence.container
-        async with self._node.locks.hold_named(name, "failover"):
-            for volume in filter(self._has_pool, divergence.volumes):
-                replicas = replicas_in(self._storage, volume.pool)
-                if divergence.copies[volume.id] in await replicas.names(name):
-                    await self._storage.driver(volume.pool).delete_volume(copies.stored(volume, divergence))
-                    await replicas.promote(name, divergence.copies[volume.id], copies.stored(volume, divergence))
-            await self._record_kept(key, divergence, Replica(state="discarded"), is_compared=False)
+        ids = divergence.volume_ids
+        async with self._node.locks.hold_all_named((RECEIVED + id for id in ids), "failover"):
+            for id, parts in by_volume(divergence.volumes).items():
+                for volume in filter(self._has_pool, parts):
+                    replicas = replicas_in(self._storage, volume.pool)
+                    stored = copies.stored(volume, divergence)
+                    if divergence.copies[volume.id] in await replicas.names(RECEIVED + id):
+                        await deletions.delete_volume(self._storage.driver(volume.pool), stored, deletions.Scratch())
+                        await replicas.promote(RECEIVED + id, divergence.copies[volume.id], stored)
+            await self._record_kept(key, divergence, dict.fromkeys(ids, _LEFTOVERS), has_changed=False)
 
     async def _record_kept(
-        self, key: str, divergence: Divergence, replica: Replica | None, *, is_compared: bool
+        self, key: str, divergence: Divergence, replicas: Mapping[str, Replica | None], *, has_changed: bool
     ) -> None:
         kept = [
             volume
@@ -285,25 +320,40 @@ class DivergedData:
             member=self._node.member,
             key=key,
             volumes=kept,
-            replica=replica,
-            is_compared=is_compared,
+            replicas={id: replica for id, replica in replicas.items() if replica},
+            has_changed=has_changed,
         )
         await self._transact(write, f"set aside the old data of instance {divergence.name}")
 
     async def delete(self, key: str) -> None:
-        """Delete diverged data that has been discarded, and then its record."""
+        """Delete diverged data that a user has discarded or that an instance has started from, and then its record."""
         node = self._node
+        group = str(node.member)
         await node.store.confirm()
-        divergence = node.store.view().get(DIVERGED, key, str(node.member))
-        if divergence is None or not divergence.is_discarded:
+        divergence = node.store.view().get(DIVERGED, key, group)
+        if divergence is None or not (divergence.is_discarded or divergence.is_retired):
             return
+        request = f"delete diverged data of instance {divergence.name}"
+
+        def set_retired(tx: Tx, is_retired: bool = True) -> None:
+            if tx.get(DIVERGED, key, group) != divergence:
+                raise Unavailable("The diverged data has found a new use")
+            tx.put(DIVERGED, key, msgspec.structs.replace(divergence, is_retired=is_retired), group)
+
+        reason: deletions.Reason = deletions.Requested()
+        if not divergence.is_discarded:
+            try:
+                reason = await self._storage.retirement.retire(divergence.volume_ids, set_retired, request)
+            except NoOriginal:
+                keep = partial(set_retired, is_retired=False)
+                await self._transact(keep, f"keep diverged data of instance {divergence.name}")
+                return
         await node.watermark.advance()
         for volume in filter(self._has_pool, divergence.volumes):
-            if self._is_left(msgspec.structs.replace(volume, name=copies.stored(volume, divergence).name)):
-                await self._storage.driver(volume.pool).delete_volume(copies.stored(volume, divergence))
-        await self._transact(
-            lambda tx: tx.delete(DIVERGED, key, str(node.member)), f"delete diverged data of instance {divergence.name}"
-        )
+            stored = copies.stored(volume, divergence)
+            if self._is_left(msgspec.structs.replace(volume, name=stored.name)):
+                await deletions.delete_volume(self._storage.driver(volume.pool), stored, reason)
+        await self._transact(lambda tx: tx.delete(DIVERGED, key, group), request)
 
     async def _transact(self, func: Callable[[Tx], None], request: str) -> None:
         await self._node.store.transact(func, requestor=f"member:{self._node.member}", request=request)
@@ -311,21 +361,22 @@ class DivergedData:
     def _has_pool(self, volume: VolumeRef) -> bool:
         return failover_policy.is_replicated(self._node.store.view(), volume.pool)
 
-    async def _wait_for_takeover(self, id: str) -> bool:
-        """Wait while the new member may still fetch files. Return whether it is online and has the instance."""
+    async def _wait_for_takeover(self, ids: Collection[str]) -> bool:
+        """Wait while the new member may still fetch files. Return whether online members have all of some volumes."""
         node = self._node
 
-        def is_finished() -> bool:
-            instance = node.store.view().get(INSTANCES, id)
-            return instance is None or instance.operation != FAILING_OVER
+        def is_finished(key: str) -> bool:
+            return node.store.view().get(TAKEOVERS, key) is None
 
-        if instance := node.store.view().get(INSTANCES, id):
-            await run_until(
-                partial(node.log.wait_until, is_finished), partial(node.peers.wait_offline, instance.member)
-            )
-        instance = node.store.view().get(INSTANCES, id)
-        return (
-            instance is not None and is_finished() and instance.member in {one.number for one in node.members.online()}
+        for key in sorted({takeover_of(node.store.view(), id) for id in ids}):
+            # This member's own takeover does not fetch, and may be waiting for these volumes.
+            if (takeover := node.store.view().get(TAKEOVERS, key)) and takeover.member != node.member:
+                finished = partial(node.log.wait_until, partial(is_finished, key))
+                await run_until(finished, partial(node.peers.wait_offline, takeover.member))
+        view = node.store.view()
+        reachable = node.members.reachable()
+        return all(
+            any(copy.kind == "original" and copy.member in reachable for copy in copies_of(view, id)) for id in ids
         )
 
     def _is_left(self, volume: VolumeRef) -> bool:
@@ -333,7 +384,7 @@ class DivergedData:
         with suppress(NotFound):
             self._storage.driver(volume.pool)
             own = volumes_db.member_volumes(self._node.store.view(), volume.pool, self._node.member)
-            return host_volume(volume) not in set(own)
+            return volume.on_host not in set(own)
         return False
 
     async def _is_unchanged(self, volumes: list[VolumeRef], divergence: Divergence) -> bool:
@@ -347,30 +398,29 @@ class DivergedData:
                     return False
                 if volume.kind.is_snapshot:
                     continue
-                if not await driver.has_volume(host_volume(volume)):
+                if not await driver.has_volume(volume.on_host):
                     if divergence.states:  # It has been lost, with whatever was written to it.
                         return False
-                elif not await self._replication.is_unchanged(
-                    divergence.container, volume, divergence.copies[volume.id]
-                ):
+                elif not await self._replication.is_unchanged(volume, divergence.copies[volume.id]):
                     return False
         except (DriverError, OSError) as error:
             logger.info("cannot compare with the replica", instance=divergence.name, error=error_message(error))
             return False
         return True
 
-    async def _remove(self, left: VolumeRef, renamed: Volume | None) -> None:
-        """Free a volume's name by renaming the volume, or by deleting it if `renamed` is None."""
-        volume = host_volume(left)
+    async def _remove(self, left: VolumeRef, divergence: Divergence, reason: deletions.Reason | None) -> None:
+        """Free a volume's name by deleting the volume for a reason, or by renaming it if there is none."""
+        volume = left.on_host
+        renamed = copies.stored(left, divergence)
         driver = self._storage.driver(left.pool)
         if volume.kind is Kind.CUSTOM:
             await volume_snapshots.drop_intents(self._node.local_state, left.id)
-        can_rename = renamed is not None and await driver.has_volume(volume) and not await driver.has_volume(renamed)
+        can_rename = reason is None and await driver.has_volume(volume) and not await driver.has_volume(renamed)
         # An earlier attempt may have freed the name, and a client may have reused it since this one began.
         if not self._is_left(left):
             return
-        if renamed is None:
-            await driver.delete_volume(volume)
+        if reason:
+            await deletions.delete_volume(driver, volume, reason)
         elif can_rename:
             await driver.rename_volume(volume, renamed.name)
         if volume.kind is Kind.CONTAINER:

@@ -9,6 +9,7 @@ report only makes the replica look older than it is.
 import functools
 import hashlib
 import math
+from collections.abc import Iterable
 
 import msgspec
 
@@ -37,9 +38,10 @@ class Report(msgspec.Struct, frozen=True):
     confirmed: dict[bytes, int] = {}
     durations: dict[str, int] = {}
 
-    def current_at(self, replica: Replica) -> float:
-        """Return the Unix time up to which a replica is known to have all writes, or 0 if it is empty."""
-        return max(replica.taken_at, self.confirmed.get(key_of(replica), 0))
+    def current_at(self, replicas: Iterable[Replica]) -> float:
+        """Return the Unix time up to which all of some replicas are known to have all writes, or 0 if any is empty."""
+        times = (max(replica.taken_at, self.confirmed.get(key_of(replica), 0)) for replica in replicas)
+        return min(times, default=0.0)
 
 
 def key_of(replica: Replica) -> bytes:

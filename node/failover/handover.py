@@ -13,8 +13,8 @@ from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.drivers.storage import fsutil
 from lxdnode.node.errors import Invalid, NodeError, Unavailable, error_message, instance_busy
 from lxdnode.node.evacuation import db as evacuation_db
-from lxdnode.node.failover import copies, db
-from lxdnode.node.failover.replication import Replication, host_volume
+from lxdnode.node.failover import copies, db, replica_db
+from lxdnode.node.failover.replication import Replication
 from lxdnode.node.failover.targets import choose_target, why_left_behind
 from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.fencing.lease import LeaseHolder
@@ -280,8 +280,8 @@ class Releases:
         """Make a group's data available to the target. Return the `taken_at` of its replicas, or 0 if it needs none."""
         view = self._node.store.view()
         group = self._pending(id, handover)
-        for volume in (parts[-1] for instance in group for parts in db.volumes_of(view, instance)):
+        for volume in (replica_db.volume_ref(view, id) for id in replica_db.volume_ids(view, group)):
             driver = self._storage.driver(volume.pool)
-            if driver.is_shared and await trio.Path(path := driver.path(host_volume(volume))).exists():
+            if driver.is_shared and await trio.Path(path := driver.path(volume.on_host)).exists():
                 await fsutil.sync(path)
         return await self._replication.replicate(id) if failover_policy.needs_replica(view, group[0]) else 0.0

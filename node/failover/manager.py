@@ -1,7 +1,8 @@
 """Run this member's failover work in response to database changes, and retry what fails."""
 
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 
 import structlog
@@ -9,7 +10,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.failover import db, freshness, handover, status
+from lxdnode.node.failover import db, freshness, handover, replica_db, status
 from lxdnode.node.failover.differences import Differences
 from lxdnode.node.failover.diverged import DivergedData
 from lxdnode.node.failover.handover import Releases
@@ -26,7 +27,7 @@ from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.machinery.work_queue import JobKind, WorkQueue
 from lxdnode.node.members.members import Members
 from lxdnode.node.moves.recovery import MoveRecovery
-from lxdnode.node.records.failover import DIVERGED, DIVERGENCES, HANDOVERS, LEASES, REPLICAS
+from lxdnode.node.records.failover import DIVERGED, DIVERGENCES, HANDOVERS, LEASES, REPLICAS, TAKEOVERS, replicas_of
 from lxdnode.node.records.instance_keys import FAILOVER, FAILOVER_STANDBY
 from lxdnode.node.records.instances import (
     INSTANCES,
@@ -42,9 +43,11 @@ from lxdnode.node.records.instances import (
 from lxdnode.node.records.members import CLUSTERS, MEMBER_SETTINGS, MEMBERS
 from lxdnode.node.records.profiles import PROFILES
 from lxdnode.node.records.settings import SETTINGS
+from lxdnode.node.records.storage import VOLUMES
 from lxdnode.node.settings.keys import HEALING_RESTART_GRACE
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
+from lxdnode.node.storage.retirement import original_of
 from lxdnode.node.store.tables import View
 from lxdnode.raft.fsm.watch import Change, Reset
 from lxdnode.raft.node import RaftNode
@@ -56,6 +59,7 @@ _TAKE_OVER = JobKind("take over", INSTANCES.name)
 _START = JobKind("start", INSTANCES.name)
 _DELETE_REPLICA = JobKind("delete the replica of", INSTANCES.name)
 _EXPIRE_REPLICA = JobKind("expire the cached replica of", INSTANCES.name)
+_DELETE_PARENTS = JobKind("delete the parent copies of", INSTANCES.name)
 _SET_ASIDE = JobKind("set aside diverged data", DIVERGENCES.name)
 _DELETE_DIVERGED = JobKind("delete diverged data", DIVERGED.name)
 _SWEEP = JobKind("delete unused parent copies", "")
@@ -66,11 +70,10 @@ _AWAIT_REPLICA = JobKind("check the first replica of", INSTANCES.name)
 _MAX_TAKEOVERS = 4
 _SHUTDOWN_TIMEOUT = 60.0
 """Seconds for the last replication before the host shuts down."""
-_GROUPED_BY_INSTANCE = (SNAPSHOTS.name, REPLICAS.name)
 _KEYED_BY_INSTANCE = (INSTANCES.name, STATUS.name)
 _MEMBERSHIP = (CLUSTERS.name, MEMBERS.name, MEMBER_SETTINGS.name)
 _GLOBAL = (PROFILES.name, SETTINGS.name, *_MEMBERSHIP)
-_OTHERS = (LEASES.name, HANDOVERS.name, DIVERGENCES.name, DIVERGED.name)
+_OTHERS = (LEASES.name, HANDOVERS.name, TAKEOVERS.name, DIVERGENCES.name, DIVERGED.name)
 
 
 class Failover:
@@ -107,13 +110,15 @@ class Failover:
         self._groups: dict[str, list[str]] = {}
         """The IDs of the instances with which each of those was last replicated, including its own."""
         self._requested: set[str] = set()
-        """This member's instances that ask for failover or are failing over. Membership concerns no others."""
-        self._moved: set[str] = set()
-        """The instances for which a move has given this member a replica or parent copies."""
+        """This member's instances that ask for failover. Membership concerns no others."""
+        self._with_parents: set[str] = set()
+        """The volumes of which this member may have parent copies."""
+        self._volumes_of: dict[str, set[str]] = {}
+        """By instance ID, its volumes of which this member may have a replica or parent copies."""
 
     async def run(self, raft: RaftNode) -> None:
         """Follow the database until cancelled."""
-        tables = (*_GROUPED_BY_INSTANCE, *_KEYED_BY_INSTANCE, *_GLOBAL, *_OTHERS)
+        tables = (SNAPSHOTS.name, VOLUMES.name, REPLICAS.name, *_KEYED_BY_INSTANCE, *_GLOBAL, *_OTHERS)
         async with trio.open_nursery() as nursery, raft.watch(*tables) as changes:
             jobs = WorkQueue(self._node.tasks, "failover")
             nursery.start_soon(jobs.run)
@@ -139,11 +144,13 @@ class Failover:
         view, member = self._node.store.view(), self._node.member
         tables = {table for table, _group, _name in change.keys} if change else {*_GLOBAL, *_OTHERS}
         before = set(self._eligible)
-        for id in self._affected(view, change):
-            try:
-                self._follow_instance(jobs, view, id)
-            except Exception as error:  # One instance's records must not crash the daemon at every start.
-                logger.error("failed to check the failover of an instance", id=id, exc_info=error)
+        instances, volumes = self._affected(view, change)
+        for id in instances:
+            with _logged_failure(id):
+                volumes |= self._follow_instance(jobs, view, id)
+        for id in volumes:
+            with _logged_failure(id):
+                self._follow_volume(jobs, view, id)
         if change is None or before != self._eligible.keys() or tables & {SETTINGS.name, CLUSTERS.name}:
             self.lease.update(frozenset(self._eligible))
         if tables & {LEASES.name, HANDOVERS.name}:
@@ -154,101 +161,129 @@ class Failover:
             assigned += [id for id in handed if view.get(INSTANCES, id)]
             for id in sorted(assigned, key=lambda id: -int_config(expand(view, id), groups.START_PRIORITY)):
                 jobs.request(_TAKE_OVER, id, self._take_over)
+        if TAKEOVERS.name in tables:
+            for takeover in (takeover for _key, takeover in view.all(TAKEOVERS) if takeover.member == member):
+                for id in (id for id in takeover.instances or takeover.volume_ids if not jobs.has(_TAKE_OVER, id)):
+                    jobs.request(_TAKE_OVER, id, self._take_over)
         if DIVERGENCES.name in tables:
             for key, _divergence in view.all(DIVERGENCES, str(member)):
                 jobs.request(_SET_ASIDE, key, self.diverged.set_aside)
         if DIVERGED.name in tables:
-            for key in (key for key, left in view.all(DIVERGED, str(member)) if left.is_discarded):
+            for key in (key for key, left in view.all(DIVERGED, str(member)) if left.is_discarded or left.is_retired):
                 jobs.request(_DELETE_DIVERGED, key, self.diverged.delete)
         if change and tables & {DIVERGENCES.name, DIVERGED.name}:
             self._node.diagnostics_due.set()
         elif change and LEASES.name in tables and any(lease.problems for _key, lease in view.all(LEASES)):
             self._node.diagnostics_due.set()  # An instance is down, and cannot fail over.
 
-    def _affected(self, view: View, change: Change | None) -> Iterable[str]:
-        """Return the IDs of the instances that a change may concern."""
-        if change is None or any(table in (*_MEMBERSHIP, DIVERGENCES.name) for table, _group, _name in change.keys):
-            ids = {*self._eligible, *self._requested, *view.state.groups(REPLICAS.name)}
-        else:
-            ids = set()
-        if change is None or any(table == SETTINGS.name for table, _group, _name in change.keys):
-            ids |= self._moved
+    def _affected(self, view: View, change: Change | None) -> tuple[set[str], set[str]]:
+        """Return the IDs of the instances and of the volumes that a change may concern."""
+        tables = {table for table, _group, _name in change.keys} if change else set(_GLOBAL)
+        instances = set[str]()
+        volumes = set[str]()
+        if not tables.isdisjoint((*_MEMBERSHIP, DIVERGENCES.name)):
+            instances |= {*self._eligible, *self._requested}
+        if not tables.isdisjoint((*_MEMBERSHIP, DIVERGENCES.name, SETTINGS.name)):
+            volumes |= {*self._with_parents, *view.state.groups(REPLICAS.name)}
         if change is None:
-            return ids | local_instances(self._node.log).keys()
+            return instances | local_instances(self._node.log).keys(), volumes
         for table, group, name in change.keys:
-            if table in _KEYED_BY_INSTANCE + _GROUPED_BY_INSTANCE:
-                ids.add(name if table in _KEYED_BY_INSTANCE else group)
+            if table in _KEYED_BY_INSTANCE:
+                instances.add(name)
+            elif table == SNAPSHOTS.name:
+                instances.add(group)
+            elif table in (REPLICAS.name, VOLUMES.name):
+                volumes.add(group if table == REPLICAS.name else name)
             elif table == PROFILES.name and (users := set(profile_users(view, name))):
-                ids |= users & {*local_instances(self._node.log), *view.state.groups(REPLICAS.name)}
-        return ids
+                instances |= users & {*local_instances(self._node.log), *self._volumes_of}
+        return instances, volumes
 
-    def _follow_instance(self, jobs: WorkQueue, view: View, id: str) -> None:
-        instance, member = view.get(INSTANCES, id), self._node.member
-        is_failing_over = db.is_failing_over(view, id, member)
+    def _follow_instance(self, jobs: WorkQueue, view: View, id: str) -> set[str]:
+        """Request the work on an instance, and return the IDs of the volumes that its change may concern."""
+        instance = view.get(INSTANCES, id)
+        volumes = self._volumes_of.pop(id, set())
         is_requested = (
-            instance is not None and instance.member == member and failover_policy.is_requested(view, instance)
+            instance is not None
+            and instance.member == self._node.member
+            and failover_policy.is_requested(view, instance)
         )
-        (self._requested.add if is_requested or is_failing_over else self._requested.discard)(id)
+        (self._requested.add if is_requested else self._requested.discard)(id)
         if is_requested and failover_policy.is_eligible(view, id):
             if self._eligible.get(id) != (facts := _facts(view, id, self._node.members)):
                 self._eligible[id] = facts
-                self._regroup(jobs, id, [one.id for one in db.replicated_together(view, expand(view, id))])
+                group = replica_db.replicated_together(view, expand(view, id))
+                self._regroup(jobs, id, [other.id for other in group])
+                volumes.update(replica_db.replicated_ids(view, [expand(view, id)]))
         elif self._eligible.pop(id, None) is not None:
             self._regroup(jobs, id, [])
-        if is_failing_over and not jobs.has(_TAKE_OVER, id):
-            jobs.request(_TAKE_OVER, id, self._take_over)
-        if self.standby.is_obsolete(view, id):
-            jobs.request(_DELETE_REPLICA, id, self._dispose)
-        self._follow_move(jobs, view, id)
+        return volumes
 
     def _regroup(self, jobs: WorkQueue, id: str, group: list[str]) -> None:
         """Have an instance replicated with its new `group`, and the rest of its old one without it."""
-        for one in dict.fromkeys([id, *self._groups.pop(id, ()), *group]):
-            jobs.request(_REPLICATE, one, self._replicate)
-            jobs.request(_AWAIT_REPLICA, one, self._end_settling, _SETTLE_TIME)
+        for other in dict.fromkeys([id, *self._groups.pop(id, ()), *group]):
+            jobs.request(_REPLICATE, other, self._replicate)
+            jobs.request(_AWAIT_REPLICA, other, self._end_settling, _SETTLE_TIME)
         self._groups |= dict.fromkeys(group, group)
 
-    def _follow_move(self, jobs: WorkQueue, view: View, id: str) -> None:
-        """Have the replicas and parent copies of a move deleted when they are no longer useful."""
-        instance = view.get(INSTANCES, id)
-        is_involved = instance is not None and any(
-            self._node.member in (int(member), instance.member)
-            and (replica.state == "cached" or instance.phase == "moving")
-            for member, replica in view.all(REPLICAS, id)
-        )
-        if is_involved or id in self._moved:
+    def _follow_volume(self, jobs: WorkQueue, view: View, id: str) -> None:
+        """Have this member's replica and parent copies of a volume deleted when they are no longer useful."""
+        member = self._node.member
+        replicas = replicas_of(view, id)
+        original = original_of(view, id)
+        is_own = original is not None and original.member == member
+        if not (is_own or member in replicas or id in self._with_parents):
+            return
+        users = replica_db.users_of(view, id)
+        is_replicated = self._is_volume_replicated(id)
+        is_arriving = member in replicas and any(user.record.phase == "moving" for user in users)
+        has_parents = is_replicated or is_arriving or (is_own and bool(replicas))
+        if not is_replicated and (has_parents or id in self._with_parents):
+            jobs.request(_DELETE_PARENTS, id, self._delete_parents)
+        (self._with_parents.add if has_parents else self._with_parents.discard)(id)
+        for user in users if has_parents or member in replicas else ():
+            self._volumes_of.setdefault(user.id, set()).add(id)
+        if replica_db.is_obsolete(view, id, member):
+            jobs.request(_DELETE_REPLICA, id, self._dispose)
+        if any(replica.state == "cached" for replica in replicas.values()):
             jobs.request(_EXPIRE_REPLICA, id, self.planned_moves.expire)
-            if not self._is_replicated(id):
-                jobs.request(_REPLICATE, id, self._replicate)
-        (self._moved.add if is_involved else self._moved.discard)(id)
 
     def _on_fenced(self, id: str) -> None:
         if self._jobs and not self._jobs.has(_START, id):
             is_due = partial(self._jobs.has, _START)
             self._jobs.request(_START, id, partial(self._takeovers.start, is_due=is_due))
 
-    async def receive(self, id: str, request: ReplicaRequest) -> None:
-        """Update this member's replica of an instance. Raises NodeError or DriverError."""
+    async def receive(self, request: ReplicaRequest) -> None:
+        """Update this member's replicas of a group. Raises NodeError or DriverError."""
         await self._node.wait_until_ready()
-        for one in (id, *request.companions):
-            await self.move_recovery.finish_departure(one)
-        await self.standby.receive(id, request)
+        await self.move_recovery.finish_departures(request.replicas)
+        await self.standby.receive(request)
 
     async def _dispose(self, id: str) -> None:
+        await self.move_recovery.finish_moves([id])  # A move's files may be in the way of the replica's orphans.
         await self.diverged.keep_parents(id)
         await self.standby.dispose(id)
 
+    async def _delete_parents(self, id: str) -> float | None:
+        is_done = self._is_volume_replicated(id) or await self.replication.delete_parents(id)
+        return None if is_done else _FIRST_RETRY
+
     async def _take_over(self, id: str) -> None:
+        """Take over an instance, or finish the takeover that has the instance or volume with this ID."""
         if self._jobs:
             self._jobs.request(_SETTLE, id, self._end_settling, _SETTLE_TIME)
         view = self._node.store.view()
         group = groups.of(view, expand(view, id)) if view.get(INSTANCES, id) else []
-        for one in {id, *(one.id for one in group)}:
-            await self.move_recovery.finish_departure(one)
+        await self.move_recovery.finish_departures(replica_db.volume_ids(view, group))
         async with self._limiter:
-            taken = await self._takeovers.take_over(id)
-        for one in taken:
-            self._on_fenced(one)
+            await self._takeovers.commit(id)
+            taken = await self._takeovers.finish(id)
+        for instance in taken:
+            self._on_fenced(instance)
+
+    def _is_volume_replicated(self, id: str) -> bool:
+        view = self._node.store.view()
+        users = (user for user in replica_db.users_of(view, id) if self._is_replicated(user.id))
+        return any(id in replica_db.replicated_ids(view, [user]) for user in users)
 
     def _is_replicated(self, id: str) -> bool:
         view = self._node.store.view()
@@ -259,15 +294,13 @@ class Failover:
         )
 
     async def _replicate(self, id: str) -> float | None:
-        if has_replicated_move(self._node.local_state, id):
-            return _FIRST_RETRY
-        if not self._is_replicated(id):
-            await self.replication.forget(id)
-            return None
         view = self._node.store.view()
+        group = replica_db.replicated_together(view, expand(view, id)) if self._is_replicated(id) else []
+        if not group or group[0].id != id:  # The job of the group's first instance replicates all of them.
+            self.replication.forget_progress(id)
+            return None
         started = trio.current_time()
-        group = db.replicated_together(view, expand(view, id))
-        if group[0].id == id and not await self._refresh(group):
+        if has_replicated_move(self._node.local_state, id) or not await self._refresh(group):
             return _FIRST_RETRY
         return max(freshness.next_due(started, status.interval(group)) - trio.current_time(), _FIRST_RETRY)
 
@@ -282,8 +315,8 @@ class Failover:
         if self.lease.is_handing_over(id):  # The release replicates, and the target must get exactly that replica.
             return False
         if all(one.record.phase == "created" for one in group):  # Otherwise the end of a move calls for the next one.
-            for instance in group:
-                await self.diverged.keep_parents(instance.id)  # On btrfs, doing so later would replace newer parents.
+            for volume in replica_db.replicated_ids(self._node.store.view(), group):
+                await self.diverged.keep_parents(volume)  # On btrfs, doing so later would replace newer parents.
             try:
                 await self.replication.refresh(id)
             except Interrupted:
@@ -291,9 +324,9 @@ class Failover:
         return True
 
     async def _sweep(self, _id: str) -> None:
-        for id in await self.replication.cached():
-            if self._jobs and not self._is_replicated(id):
-                self._jobs.request(_REPLICATE, id, self._replicate)
+        for id in await self.replication.volumes_with_parents():
+            if self._jobs:
+                self._jobs.request(_DELETE_PARENTS, id, self._delete_parents)
 
     def check_replicated(self, id: str) -> None:
         """Raise Invalid unless an instance is replicated to a standby."""
@@ -383,7 +416,7 @@ class Failover:
                 view = self._node.store.view()
                 if id not in remaining or view.get(INSTANCES, id) is None:
                     return
-                group = [one.id for one in db.replicated_together(view, expand(view, id))]
+                group = [one.id for one in replica_db.replicated_together(view, expand(view, id))]
                 if running.isdisjoint(group):
                     remaining.difference_update(group)
                     nursery.start_soon(self._leave, id, group, final_replicas)
@@ -413,11 +446,19 @@ class Failover:
             logger.warning("instance is not handed over at shutdown", instance=self._reports.name(id), reason=reason)
 
 
+@contextmanager
+def _logged_failure(id: str) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # The records of one instance or volume must not crash the daemon at every start.
+        logger.error("failed to check the failover of an instance or volume", id=id, exc_info=error)
+
+
 def _facts(view: View, id: str, members: Members) -> object:
     """Return what makes an instance's replica incomplete or misplaced when it changes, and whether it is stopped."""
     instance = expand(view, id)
-    volumes = db.replicated_volumes(view, instance)
+    volumes = [replica_db.parts_of(view, volume) for volume in replica_db.replicated_ids(view, [instance])]
     settings = (instance.config.get(FAILOVER_STANDBY), status.interval([instance]))
-    standbys = db.standby_obstacles(view, instance, members)
-    group = [one.id for one in db.replicated_together(view, instance)]
+    standbys = replica_db.standby_obstacles(view, instance, members)
+    group = [one.id for one in replica_db.replicated_together(view, instance)]
     return volumes, group, settings, standbys, instance.record.phase, instance.status.state == STOPPED

@@ -1,242 +1,307 @@
-"""Keep the replicas of other members' instances: receive them, turn them into volumes, and delete them."""
+"""Keep the replicas of other members' volumes: receive them, turn them into volumes, and delete them."""
 
-from collections.abc import Callable, Iterable, Mapping
+import errno
+import os
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from pathlib import Path
 
+import msgspec
 import structlog
 
+from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Kind, Volume
-from lxdnode.node.errors import NodeError, Unavailable
-from lxdnode.node.failover import db
-from lxdnode.node.failover.replication import SENT, ReplicaRequest, host_volume, prune_all, replicas_in
+from lxdnode.node.errors import NodeError, PreconditionFailed, Unavailable
+from lxdnode.node.failover import db, replica_db
+from lxdnode.node.failover.replication import PATH, SENT, ReplicaRequest, pools_of, prune_all, prune_set, replicas_in
 from lxdnode.node.history.queries import REPLICATION
-from lxdnode.node.instances import failover_policy
+from lxdnode.node.instances import intents
 from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.members.db import name_of
-from lxdnode.node.records.failover import FAILING_OVER, REPLICAS, Copy, Replica, VolumeRef, has_diverged
-from lxdnode.node.records.instances import INSTANCES, Expanded, expand
+from lxdnode.node.records.failover import REPLICAS, Copy, Replica, VolumeRef, has_diverged, set_replica
+from lxdnode.node.records.instances import Expanded, expand
 from lxdnode.node.state import Node
+from lxdnode.node.storage import deletions
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.store.tables import Tx, View
+from lxdnode.node.storage.retirement import original_of
+from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)
 RECEIVED = "received-"
-"""Prefix of the set of copies that makes up an instance's replica."""
+"""Prefix of the set of copies that makes up a volume's replica, and of that set's lock. The volume's ID follows."""
+_LACK_OF_SPACE = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT), "out of space", "space quota exceeded")
+"""How btrfs and ZFS say that a stream does not fit. A complete stream would fit even less."""
 
 
 class Standby:
-    """The receiving side of replication. Methods take instance IDs, and raise NodeError or DriverError."""
+    """The receiving side of replication. Methods take volume IDs, and raise NodeError or DriverError."""
 
     def __init__(self, node: Node, storage: Storage) -> None:
         self._node = node
         self._storage = storage
 
-    async def receive(self, id: str, request: ReplicaRequest) -> None:
-        """Fetch the new copies of the volumes of an instance and its companions, and record them as their replicas.
+    def locked(self, ids: Iterable[str]) -> AbstractAsyncContextManager[None]:
+        """Lock this member's replicas of some volumes."""
+        return self._node.locks.hold_all_named((RECEIVED + id for id in ids), "replicate")
+
+    async def receive(self, request: ReplicaRequest) -> None:
+        """Fetch the new copies of a group's volumes, and record them as their replicas.
 
         That is one commit, so the replicas of a group are from one moment. Until then, the previous ones stay complete.
+
+        Raises:
+            PreconditionFailed: An incremental stream could not be applied to its parent.
         """
         node = self._node
-        requests = {id: request} | request.companions
+        transfer = request.transfer
 
         async def fetch_all() -> bool:
-            for one, own in requests.items():
-                await self._fetch(one, own)
+            for id, replica in request.replicas.items():
+                for copy in (copy for copy in replica.copies if copy.name in request.parents):
+                    await self._fetch(transfer.owner, id, copy, request.parents[copy.name])
             return True
 
         def is_lost() -> bool:
-            return not all(db.may_replicate(node.store.view(), one, request.member, request.move) for one in requests)
+            return not transfer.is_allowed(node.store.view(), request.replicas)
 
-        def put_all(tx: Tx) -> None:
-            for one, own in requests.items():
-                db.put_replica(tx, one, request.member, node.member, own.replica, request.move)
-            db.discard_unneeded(tx, id)
-
-        async with node.locks.hold_all_named((RECEIVED + one for one in requests), "replicate"):
-            await (node.store.catch_up() if request.move else node.store.confirm())
-            pools = {one: await self._prepare(one, own) for one, own in requests.items()}
-            if not request.parents:
+        async with self.locked(request.replicas):
+            await (node.store.catch_up() if transfer.move else node.store.confirm())
+            previous = await self._prepare(request)
+            obstacle = "" if transfer.move else await self._find_obstacle(request, previous)
+            replicas = {id: msgspec.structs.replace(new, obstacle=obstacle) for id, new in request.replicas.items()}
+            if replicas == previous:
                 return
-            is_offline = partial(node.peers.wait_offline, request.member)
+            is_offline = partial(node.peers.wait_offline, transfer.owner)
             if not await run_until(fetch_all, is_offline, partial(node.log.wait_until, is_lost)):
                 raise Unavailable("The instance's member is offline, or no longer has the instance")
-            await self._transact(put_all)
+            await self._transact(partial(_replace, request=request, old=previous, new=replicas))
             await node.watermark.advance()
-            for one, own in requests.items():
-                await self._prune(one, pools[one], own.replica)
+            for id, replica in replicas.items():
+                pools = pools_of(node.store.view(), previous[id], replica)
+                await prune_set(self._storage, RECEIVED + id, pools, replica.copies, deletions.Replaced())
 
-    async def _prepare(self, id: str, request: ReplicaRequest) -> set[str]:
-        """Check that the copies which a request builds on are here, and delete others. Return the pools concerned."""
+    async def _prepare(self, request: ReplicaRequest) -> dict[str, Replica]:
+        """Check that the recorded copies are here, and delete any others. Return the records, by volume ID."""
         node = self._node
-        if has_diverged(node.store.view(), node.member, id):  # That may need the same set of copies.
-            raise Unavailable(f"{name_of(node.store.view(), node.member)} has yet to set its old data aside")
-        previous = db.current_replica(node.store.view(), id, request.member, node.member, request.move)
-        if not request.move:
-            _check_interfaces(node, expand(node.store.view(), id))
-        pools = {copy.volume.pool for copy in (*previous.copies, *request.replica.copies)}
-        pools = {pool for pool in pools if failover_policy.is_replicated(node.store.view(), pool)}
-        present = await self._names(id, pools)
-        put = partial(db.put_replica, id=id, owner=request.member, standby=node.member, move=request.move)
-        reused = {copy.name for copy in request.replica.copies} - request.parents.keys()
-        if not (reused | set(request.parents.values())) - {"", *request.parents} <= present:
-            await self._transact(partial(put, replica=Replica()))
-            raise NodeError(f"The replica is missing on {name_of(node.store.view(), node.member)}: starting again")
+        view = node.store.view()
+        if any(has_diverged(view, node.member, id) for id in request.replicas):  # That may need the same sets.
+            raise Unavailable(f"{name_of(view, node.member)} has yet to set its old data aside")
+        previous = replica_db.current_replicas(view, request.transfer, request.replicas)
+        pools = {id: pools_of(view, replica, request.replicas[id]) for id, replica in previous.items()}
+        present = {id: await self._names(id, pools[id]) for id in previous}
+        write = partial(_replace, request=request, old=previous)
+        reused = {copy.name for replica in request.replicas.values() for copy in replica.copies}
+        needed = (reused | set(request.parents.values())) - {"", *request.parents}
+        if not needed <= set[str]().union(*present.values()):
+            remaining = {id: _with_only(replica, present[id]) for id, replica in previous.items()}
+            await self._transact(partial(write, new=remaining))
+            raise NodeError(f"The replica is missing on {name_of(view, node.member)}: starting again")
         if not request.parents:
-            return pools
-        if present - {copy.name for copy in previous.copies}:
+            return previous
+        if any(present[id] - {copy.name for copy in replica.copies} for id, replica in previous.items()):
             # An earlier commit with an unknown outcome may name these copies. Now it can no longer succeed.
-            await self._transact(partial(_put_unchanged, id=id, put=put, member=node.member, replica=previous))
-        await self._prune(id, pools, previous)
-        return pools
+            await self._transact(partial(write, new=previous))
+        for id, replica in previous.items():
+            await prune_set(self._storage, RECEIVED + id, pools[id], replica.copies, deletions.Scratch())
+        return previous
 
-    def _owner(self, id: str) -> int | None:
-        instance = self._node.store.view().get(INSTANCES, id)
-        return instance.member if instance else None
+    async def _find_obstacle(self, request: ReplicaRequest, previous: Mapping[str, Replica]) -> str:
+        """Return the `obstacle` of a request's replicas. A takeover would find it only when it is too late."""
+        node = self._node
+        for id in request.transfer.instances:
+            if obstacle := _missing_interface(expand(node.store.view(), id)):
+                return obstacle
+        volumes = list[VolumeRef]()
+        for id, replica in request.replicas.items():
+            # There may be hundreds of snapshots, so a routine transfer skips those that have been checked before.
+            is_routine = request.parents and not previous[id].obstacle
+            skips_old = is_routine and not intents.has_replicated_move(node.local_state, id)
+            volumes += [copy.volume for copy in replica.copies if copy.name in request.parents or not skips_old]
+        if taken := await self._find_taken(volumes):
+            return f'has other data in the place of {taken.pool}/{taken.on_host.path} (see "lxd-node doctor" there)'
+        return ""
 
-    async def _fetch(self, id: str, request: ReplicaRequest) -> None:
-        for copy in (copy for copy in request.replica.copies if copy.name in request.parents):
-            url = f"/internal/containers/{id}/replica?copy={copy.name}"
-            async with self._node.peers.exchange(request.member, "GET", url) as exchange:
-                if exchange.status != 200:
-                    raise NodeError(f"The instance's member returned HTTP status {exchange.status} for {url}")
-                replicas = replicas_in(self._storage, copy.volume.pool)
-                await replicas.receive(RECEIVED + id, copy.name, request.parents[copy.name], exchange.chunks())
+    async def _find_taken(self, volumes: Iterable[VolumeRef]) -> VolumeRef | None:
+        """Return any of some volumes whose name this member has given to other data."""
+        for volume in volumes:
+            if await self._storage.driver(volume.pool).has_volume(volume.on_host):
+                return volume
+        return None
+
+    async def _fetch(self, owner: int, id: str, copy: Copy, parent: str) -> None:
+        url = f"{PATH}/{id}?copy={copy.name}"
+        async with self._node.peers.exchange(owner, "GET", url) as exchange:
+            if exchange.status != 200:
+                raise NodeError(f"The instance's member returned HTTP status {exchange.status} for {url}")
+            replicas = replicas_in(self._storage, copy.volume.pool)
+            try:
+                await replicas.receive(RECEIVED + id, copy.name, parent, exchange.chunks())
+            except DriverError as error:
+                if parent and not any(words in str(error) for words in _LACK_OF_SPACE):
+                    raise PreconditionFailed(str(error)) from error
+                raise
 
     async def _names(self, id: str, pools: Iterable[str]) -> set[str]:
         return {name for pool in pools for name in await replicas_in(self._storage, pool).names(RECEIVED + id)}
 
-    async def _prune(self, id: str, pools: Iterable[str], replica: Replica) -> None:
-        for pool in pools:
-            kept = {copy.name for copy in replica.copies if copy.volume.pool == pool}
-            await replicas_in(self._storage, pool).prune(RECEIVED + id, kept)
+    def record(self, id: str) -> Replica | None:
+        """Return the record of this member's replica of a volume, or None."""
+        return self._node.store.view().get(REPLICAS, str(self._node.member), id)
 
-    def _copies(self, instance: Expanded) -> list[tuple[VolumeRef, Copy]]:
-        """Return each of an instance's volumes that this member's replica has, with its copy."""
-        view = self._node.store.view()
-        replica = view.get(REPLICAS, str(self._node.member), instance.id) or Replica()
-        volumes = (volume for group in db.replicated_volumes(view, instance, incomplete=True) for volume in group)
-        return [(volume, copy) for volume in volumes if (copy := db.copy_of(replica, volume))]
-
-    async def check_promotable(self, instance: Expanded) -> None:
-        """Check that the replica's data is present, and that the names of the instance's volumes are free here."""
-        copies = self._copies(instance)
-        present = await self._names(instance.id, {volume.pool for volume, _copy in copies})
-        if copies != self._copies(instance):  # A replication has just replaced them.
-            return await self.check_promotable(instance)
-        for volume, copy in copies:
-            driver = self._storage.driver(volume.pool)
-            if copy.name not in present:
-                raise NodeError(f"The replica of {host_volume(volume)} is missing")
-            if await driver.has_volume(host_volume(volume)):
-                location = driver.location(host_volume(volume))
-                raise NodeError(f'An orphaned volume is in the way: adopt {location}, or delete it with "forget"')
+    async def check_present(self, id: str) -> None:
+        """Check that this member has all copies that its record of a volume's replica names."""
+        replica = self.record(id) or Replica()
+        present = await self._names(id, pools_of(self._node.store.view(), replica))
+        if replica != (self.record(id) or Replica()):  # A replication has just replaced them.
+            return await self.check_present(id)
+        if missing := [copy.volume for copy in replica.copies if copy.name not in present]:
+            raise NodeError(f"The replica of {missing[0].on_host} is missing")
         return None
 
-    async def promote(self, instance: Expanded, newer: Mapping[str, str] | None = None) -> None:
-        """Create an instance's volumes from its replica, replacing those of an interrupted attempt.
+    async def check_names_free(self, volumes: Iterable[VolumeRef]) -> None:
+        """Check that this member has no data under the names of some volumes."""
+        if taken := await self._find_taken(volumes):
+            location = self._storage.driver(taken.pool).location(taken.on_host)
+            raise NodeError(f'An orphaned volume is in the way: adopt {location}, or delete it with "forget"')
+
+    async def promote(self, parts: Sequence[VolumeRef], newer: str = "") -> None:
+        """Create a volume from its replica, replacing what an interrupted attempt has created.
 
         Args:
-            newer: The names of received copies to use instead of the replica's, by volume ID.
+            parts: Its snapshots, followed by the volume.
+            newer: The name of a received copy to use for the volume itself, instead of the replica's.
         """
-        async with self._node.locks.hold_named(RECEIVED + instance.id, "failover"):
-            for volume, copy in self._copies(instance):
-                await self._storage.driver(volume.pool).delete_volume(host_volume(volume))
-                replicas = replicas_in(self._storage, volume.pool)
-                name = newer.get(volume.id, copy.name) if newer else copy.name
-                await replicas.promote(RECEIVED + instance.id, name, host_volume(volume))
-
-    def is_obsolete(self, view: View, id: str) -> bool:
-        """Return whether this member has a replica that `dispose` would remove."""
-        replica, instance = view.get(REPLICAS, str(self._node.member), id), view.get(INSTANCES, id)
-        if replica is None or (instance and instance.operation == FAILING_OVER):
-            return False
-        if replica.state == "discarded" or instance is None:
-            return True
-        if replica.state == "cached" or instance.phase == "moving":
-            return False
-        return not (
-            failover_policy.is_requested(view, instance) and failover_policy.needs_replica(view, expand(view, id))
-        )
+        id = parts[-1].id
+        async with self.locked([id]):
+            replica = self.record(id) or Replica()
+            for part in parts:
+                if (copy := replica.copy_of(part)) is None:
+                    raise NodeError(f"The replica of {part.on_host} is missing")
+                await deletions.delete_volume(self._storage.driver(part.pool), part.on_host, deletions.Scratch())
+                name = newer if newer and part.id == id else copy.name
+                await replicas_in(self._storage, part.pool).promote(RECEIVED + id, name, part.on_host)
 
     async def dispose(self, id: str) -> None:
-        """Delete a replica that is no longer needed.
+        """Delete a replica that is no longer needed, once the volume's member has confirmed the original.
 
-        If the instance's record was dropped with its member, the replica may be the only data left. It then becomes
-        orphaned volumes, which `lxd-node adopt` recovers.
+        If the volume's record was dropped with its member, the replica may be the only data left. It then becomes
+        an orphaned volume, which `lxd-node adopt` recovers.
         """
-        node, key = self._node, str(self._node.member)
-
-        def discard(tx: Tx) -> bool:
-            if is_obsolete := self.is_obsolete(tx, id):
-                tx.put(REPLICAS, key, Replica(state="discarded"), id)
-            return is_obsolete
+        node = self._node
 
         def delete(tx: Tx) -> None:
-            if (replica := tx.get(REPLICAS, key, id)) and replica.state == "discarded":
-                tx.delete(REPLICAS, key, id)
+            if (replica := tx.get(REPLICAS, str(node.member), id)) and replica.is_being_deleted:
+                tx.delete(REPLICAS, str(node.member), id)
 
-        async with node.locks.hold_named(RECEIVED + id, "clean up"):
-            await node.store.confirm()
-            replica = node.store.view().get(REPLICAS, key, id)
-            if replica and replica.state in ("current", "superseded") and self._owner(id) is None:
-                await self._keep_as_orphans(id, replica)
-            if await self._transact(discard):
-                await prune_all(self._storage, RECEIVED + id)
+        await node.store.confirm()
+        if has_diverged(node.store.view(), node.member, id):  # That may need the same set of copies.
+            raise Unavailable("This member has yet to set its old data of the volume aside")
+        if lost := self._lost_with(id):
+            await self._keep_as_orphans(lost)
+        async with self.locked([id]):
+            replica = self.record(id)
+            if replica and replica_db.is_obsolete(node.store.view(), id, node.member):
+                await prune_all(self._storage, RECEIVED + id, await self._reason_to_delete(id, replica))
                 await self._transact(delete)
 
-    async def _keep_as_orphans(self, id: str, replica: Replica) -> None:
-        """Create volumes from a replica. They get other names if anything, such as an interrupted move, has theirs."""
-        copies = [
-            copy for copy in replica.copies if failover_policy.is_replicated(self._node.store.view(), copy.volume.pool)
-        ]
-        taken = [await self._storage.driver(copy.volume.pool).has_volume(host_volume(copy.volume)) for copy in copies]
-        suffix = db.diverged_suffix(replica.taken_at)
-        for copy in copies:
-            pool, volume = copy.volume.pool, host_volume(copy.volume)
-            if any(taken):
-                volume = Volume(volume.kind, db.diverged_name(volume.kind, volume.name, id, suffix))
-            if not await self._storage.driver(pool).has_volume(volume):
-                await replicas_in(self._storage, pool).promote(RECEIVED + id, copy.name, volume)
-            if volume.kind is Kind.CONTAINER:
-                logger.warning("keeping the replica of a lost instance (see lxd-node adopt)", instance=volume.name)
+    async def _reason_to_delete(self, id: str, replica: Replica) -> deletions.Reason:
+        """Record that an obsolete replica is being deleted, and return why that loses nothing."""
+        node = self._node
 
-    async def _transact(self, func: Callable[[Tx], bool | None]) -> bool | None:
-        return await self._node.store.transact(func, requestor=REPLICATION, request="update a replica")
+        def retire(tx: Tx) -> None:
+            is_obsolete = replica_db.is_obsolete(tx.peek, id, node.member)
+            if tx.get(REPLICAS, str(node.member), id) != replica or not is_obsolete:
+                raise Unavailable("The replica has found a new use")
+            set_replica(tx, id, node.member, replica, state="retired")
+
+        if replica.state == "discarded":
+            return deletions.Requested()
+        if not replica.copies and original_of(node.store.view(), replica.successor or id) is None:
+            await self._transact(retire)
+            return deletions.Scratch()
+        return await self._storage.retirement.retire([replica.successor or id], retire, "retire a replica")
+
+    def _is_lost(self, id: str, replica: Replica) -> bool:
+        """Return whether a replica has data whose volume has lost its record, although no user has deleted it."""
+        has_original = original_of(self._node.store.view(), replica.successor or id) is not None
+        return bool(replica.copies) and replica.state != "discarded" and not has_original
+
+    def _lost_with(self, id: str) -> dict[str, Replica]:
+        """If a replica `_is_lost`, return it and the other lost ones of its last replication, by volume ID."""
+        own = self.record(id)
+        if own is None or not self._is_lost(id, own):
+            return {}
+        records = ((other, self.record(other)) for other in self._node.store.view().state.groups(REPLICAS.name))
+        together = {other: replica for other, replica in records if replica and replica.taken_at == own.taken_at}
+        return {other: replica for other, replica in together.items() if self._is_lost(other, replica)}
+
+    async def _keep_as_orphans(self, lost: Mapping[str, Replica]) -> None:
+        """Create volumes from the replicas of a group. All get other names if any name is taken."""
+        node = self._node
+
+        def empty(tx: Tx) -> None:
+            for id in lost:
+                set_replica(tx, id, node.member, Replica(state="retired"))
+
+        async with self.locked(lost):
+            if any(self.record(id) != replica for id, replica in lost.items()):
+                return  # The job for another of the volumes was first.
+            copies = list[tuple[str, Copy]]()
+            for id, replica in lost.items():
+                present = await self._names(id, pools_of(node.store.view(), replica))
+                copies += [(id, copy) for copy in replica.copies if copy.name in present]
+            is_taken = await self._find_taken(copy.volume for _id, copy in copies) is not None
+            for id, copy in copies:
+                volume = copy.volume.on_host
+                if is_taken:
+                    suffix = db.diverged_suffix(lost[id].taken_at)
+                    volume = Volume(volume.kind, db.diverged_name(volume.kind, volume.name, id, suffix))
+                if not await self._storage.driver(copy.volume.pool).has_volume(volume):
+                    await replicas_in(self._storage, copy.volume.pool).promote(RECEIVED + id, copy.name, volume)
+                if volume.kind in (Kind.CONTAINER, Kind.CUSTOM):
+                    logger.warning("keeping the replica of a lost volume (see lxd-node adopt)", volume=volume.name)
+            await self._transact(empty)
+
+    async def _transact(self, func: Callable[[Tx], None]) -> None:
+        await self._node.store.transact(func, requestor=REPLICATION, request="update a replica")
 
 
 async def keep_as_replica(storage: Storage, id: str, replica: Replica) -> None:
-    """Turn the parent copies and snapshots of an instance that has left this member into a replica. Can be repeated.
+    """Turn the parent copy and the snapshots of a volume that has left this member into a replica. Can be repeated.
 
     The caller holds the locks of both sets.
 
     Raises:
         NodeError, DriverError, OSError: A copy or snapshot is missing, or a pool has failed.
     """
-    for pool in {copy.volume.pool for copy in replica.copies}:
-        replicas = replicas_in(storage, pool)
-        copies = [copy for copy in replica.copies if copy.volume.pool == pool]
-        sent = {copy.name for copy in copies if not copy.volume.kind.is_snapshot}
-        await replicas.rename(SENT + id, RECEIVED + id)
-        for name in sent:
-            await replicas.mark_received(RECEIVED + id, name)
-        present = await replicas.names(RECEIVED + id) & {copy.name for copy in copies}
-        await replicas.prune(RECEIVED + id, present)
-        for copy in (copy for copy in copies if copy.name not in present):  # A sender keeps no copies of snapshots.
-            await replicas.capture(RECEIVED + id, copy.name, host_volume(copy.volume))
-            await replicas.mark_received(RECEIVED + id, copy.name)
+    replicas = replicas_in(storage, replica.copies[-1].volume.pool)
+    await replicas.rename(SENT + id, RECEIVED + id)
+    await replicas.mark_received(RECEIVED + id, replica.copies[-1].name)
+    present = await replicas.names(RECEIVED + id) & {copy.name for copy in replica.copies}
+    await deletions.prune_replicas(replicas, RECEIVED + id, present, deletions.Scratch())
+    for copy in (copy for copy in replica.copies if copy.name not in present):  # A sender keeps no copies of snapshots.
+        await replicas.capture(RECEIVED + id, copy.name, copy.volume.on_host)
+        await replicas.mark_received(RECEIVED + id, copy.name)
 
 
-def _put_unchanged(tx: Tx, id: str, put: Callable[..., None], member: int, replica: Replica) -> None:
-    if tx.get(REPLICAS, str(member), id) != replica:
+def _replace(tx: Tx, request: ReplicaRequest, old: Mapping[str, Replica], new: Mapping[str, Replica]) -> None:
+    if replica_db.current_replicas(tx, request.transfer, old) != old:
         raise NodeError("The replica was changed by an earlier transfer")
-    put(tx, replica=replica)
+    replica_db.put_replicas(tx, request.transfer, new)
 
 
-def _check_interfaces(node: Node, instance: Expanded) -> None:
-    """Raise NodeError if this host lacks the parent of a NIC, so that this shows before a failover."""
+def _with_only(replica: Replica, names: Collection[str]) -> Replica:
+    """Return a replica without the copies that are not in `names`. Snapshots without their volume are useless."""
+    if not replica.copies or replica.copies[-1].name not in names:
+        return Replica()
+    return msgspec.structs.replace(replica, copies=tuple(copy for copy in replica.copies if copy.name in names))
+
+
+def _missing_interface(instance: Expanded) -> str:
+    """Return the `obstacle` that this host lacks the parent of one of an instance's NICs, or ""."""
     for name, device in instance.devices.items():
         parent = device.get("parent") if device.get("type") == "nic" else None
         if parent and not Path("/sys/class/net", parent).exists():
-            member = name_of(node.store.view(), node.member)
-            raise NodeError(f'The standby {member} lacks the interface {parent}, which the device "{name}" needs')
+            return f'lacks the interface {parent}, which the device "{name}" needs'
+    return ""

@@ -7,8 +7,9 @@ from datetime import datetime
 import msgspec
 
 from lxdnode.drivers.config import is_false
-from lxdnode.node.failover import db, freshness
+from lxdnode.node.failover import db, freshness, replica_db
 from lxdnode.node.failover.copies import DataCopy, diverged_data_of, startable
+from lxdnode.node.failover.replica_db import GroupReplica
 from lxdnode.node.instances import failover_policy, failures, groups
 from lxdnode.node.machinery.timeutil import to_datetime
 from lxdnode.node.members.db import name_of
@@ -18,7 +19,6 @@ from lxdnode.node.records.failover import (
     FAILOVERS,
     HANDOVERS,
     LEASES,
-    Replica,
     pending_handover,
 )
 from lxdnode.node.records.healthcheck_keys import check_of
@@ -111,13 +111,12 @@ def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatu
     status = FailoverStatus(instance.name, instance.project, name_of(view, owner))
     group = groups.of(view, instance)
     status.group = sorted(one.name for one in group if one is not instance)
-    replicas = db.group_replicas(view, group)
-    complete = [found for found in replicas if found.is_usable]
-    for found in (complete or replicas)[:1]:
-        status.standby = name_of(view, found.member)
-        status.unencrypted_pool = failover_policy.unencrypted_pool(view, group, found.member)
+    complete = [found for found in replica_db.group_replicas(view, group) if found.is_usable]
+    if standby := complete[0].member if complete else _future_standby(view, group):
+        status.standby = name_of(view, standby)
+        status.unencrypted_pool = failover_policy.unencrypted_pool(view, group, standby)
     for found in complete[:1]:
-        _describe_replica(status, group, found.replica, freshness.report_of(members, owner))
+        _describe_replica(status, group, found, freshness.report_of(members, owner))
     if past := view.get(FAILOVERS, instance.id):
         lost_since = to_datetime(past.lost_since) if past.lost_since else None
         source = name_of(view, past.source)
@@ -128,7 +127,7 @@ def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatu
     if progress := _progress(view, instance):
         status.status = "Failing over"
         status.message = progress
-    elif reason := _why_unprotected(view, instance, [found.member for found in complete], members):
+    elif reason := _why_unprotected(view, instance, complete, members):
         status.status = "Unprotected"
         status.message = f"{failure}, but {reason}" if failure else reason
     elif failure:
@@ -143,11 +142,22 @@ def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatu
     return status
 
 
+def _future_standby(view: View, group: list[Expanded]) -> int | None:
+    """Return the member that receives the replicas of a group that has no usable ones, or else that has old ones."""
+
+    def find() -> int | None:
+        standbys = (replica_db.standby_of(view, id) for id in replica_db.replicated_ids(view, group))
+        members = (*standbys, *(found.member for found in replica_db.group_replicas(view, group)))
+        return next((member for member in members if member not in (None, group[0].record.member)), None)
+
+    return groups.once(view, group, _future_standby, find)
+
+
 def _describe_replica(
-    status: FailoverStatus, group: list[Expanded], replica: Replica, report: freshness.Report
+    status: FailoverStatus, group: list[Expanded], found: GroupReplica, report: freshness.Report
 ) -> None:
     now = time.time()
-    current_at = report.current_at(replica)
+    current_at = report.current_at(found.replicas.values())
     configured = interval(group)
     duration = report.durations.get(group[0].id, 0)
     status.replica_taken_at = to_datetime(current_at)
@@ -216,8 +226,8 @@ def _failure(view: View, instance: Expanded, members: Members) -> str:
     return pool and f'its storage pool "{pool}" has failed'
 
 
-def _why_unprotected(view: View, instance: Expanded, standbys: list[int], members: Members) -> str:
-    """Return why an instance would not fail over, given the IDs of the members that have a complete replica."""
+def _why_unprotected(view: View, instance: Expanded, usable: list[GroupReplica], members: Members) -> str:
+    """Return why an instance would not fail over, given the replicas to which it could fail over by itself."""
     lease = view.get(LEASES, str(instance.record.member))
     if lease and instance.id in lease.problems:
         return lease.problems[instance.id]
@@ -235,11 +245,14 @@ def _why_unprotected(view: View, instance: Expanded, standbys: list[int], member
     if members.has_lost_quorum():  # The fence and a takeover leave no trace in this member's database.
         return "this member has no quorum, so the instance may have been stopped or have failed over"
     if failover_policy.needs_replica(view, instance):
-        if not standbys:
+        if not usable:
             return NO_REPLICA
-        obstacles = db.standby_obstacles(view, instance, members)
-        obstacles |= dict.fromkeys(set(standbys) - {member.number for member in members.online()}, "is offline")
-        if all(obstacles.get(member) for member in standbys):
-            return f"its standby {name_of(view, standbys[0])} {obstacles[standbys[0]]}"
+        known = replica_db.standby_obstacles(view, instance, members)
+        online = {member.number for member in members.online()}
+        obstacles = [
+            (known.get(found.member) or found.obstacle) if found.member in online else "is offline" for found in usable
+        ]
+        if all(obstacles):
+            return f"its standby {name_of(view, usable[0].member)} {obstacles[0]}"
     is_listed = lease is not None and all(one.id in lease.containers for one in groups.of(view, instance))
     return "" if is_listed else "its member has no lease for it yet"

@@ -1,19 +1,19 @@
 """Take over instances from a member that has released them or whose lease has expired, and start them."""
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
 import structlog
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import NodeError, Unavailable, error_message
-from lxdnode.node.failover import db, freshness, handover
+from lxdnode.node.failover import db, freshness, handover, replica_db, takeover_db
 from lxdnode.node.failover.differences import Differences
 from lxdnode.node.failover.diverged import DivergedData
-from lxdnode.node.failover.replication import host_volume
 from lxdnode.node.failover.standby import Standby
 from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.addresses.maas.registration import Registration
@@ -22,11 +22,20 @@ from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.machinery.locks import Action
 from lxdnode.node.members.db import name_of
-from lxdnode.node.records.failover import OLD_REPLICA, Divergence, Handover, pending_handover
+from lxdnode.node.records.failover import (
+    TAKEOVERS,
+    Divergence,
+    Handover,
+    Takeover,
+    VolumeRef,
+    by_volume,
+    pending_handover,
+    takeover_of,
+)
 from lxdnode.node.records.instances import INSTANCES, Expanded, expand
 from lxdnode.node.records.members import settings_of
 from lxdnode.node.state import Node
-from lxdnode.node.storage import disks, volumes_db
+from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.pools import apply_size
 from lxdnode.node.store.tables import Tx
@@ -62,46 +71,59 @@ class Takeovers:
         self._differences = differences
         self._failed_starts = Counter[str]()
 
-    async def take_over(self, id: str) -> list[str]:
-        """Take over the group of an instance that is assigned to this member. Return its IDs, or none if it is not."""
+    async def commit(self, id: str) -> None:
+        """Commit the takeover of an instance's group, if the instance is assigned or handed over to this member."""
         node = self._node
         view = node.store.view()
-        locked = groups.of(view, expand(view, id)) if view.get(INSTANCES, id) else []
-        ids = {id, *(one.id for one in locked)}
-        # The volumes are this member's before their data is here. An expiry would then delete only a record.
-        volumes = [volume for one in locked for volume in disks.volume_ids(view, one)]
-        async with node.locks.hold_together(ids, volumes, Action.MOVE):
+        if view.get(INSTANCES, id) is None:
+            return
+        async with node.locks.hold_together((other.id for other in groups.of(view, expand(view, id))), (), Action.MOVE):
             await node.store.catch_up()  # Many takeovers at once make a barrier slow.
             if db.is_assigned(node.store.view(), id, node.member):
                 await self._check_promotable(id)
                 await self._commit(id, None)
             elif (pending := pending_handover(node.store.view(), id)) and pending.target == node.member:
                 await (self._take_with_copy if pending.copy else self._take_from_member)(id, pending)
-            group = db.failing_over_with(node.store.view(), id, node.member)
-            if not group:
-                return []
-            if not all(one.id in ids for one in group):
-                raise Unavailable("The instance's group has changed during its failover")
+
+    async def finish(self, id: str) -> Sequence[str]:
+        """Provide the volumes of this member's takeover that has an instance or volume, and return its instances."""
+        node = self._node
+        key = takeover_of(node.store.view(), id)
+        takeover = node.store.view().get(TAKEOVERS, key)
+        if takeover is None or takeover.member != node.member:
+            return ()
+        custom = [volume.id for volume in takeover.volumes if volume.kind is Kind.CUSTOM]
+        async with node.locks.hold_together(takeover.instances, custom, Action.MOVE):
+            takeover = node.store.view().get(TAKEOVERS, key)
+            if takeover is None:  # The job for another of its instances was first.
+                return ()
             await node.watermark.advance()
-            fetched = await self._create_volumes(group)
-            for instance in group:
-                await self._provide_volumes(instance)
-            finish = partial(db.finish, ids=[one.id for one in group], member=node.member, fetched=fetched)
-            await self._transact(finish, f"finish the failover of instance {_qualified_names(group)}", waits=True)
+            instances = [expand(node.store.view(), id) for id in takeover.instances]
+            for instance in instances:
+                await self._instances.root_volumes.remove_stale_logs(instance.qualified_name)
+            fetched = await self._create_volumes(takeover)
+            for parts in by_volume(takeover.volumes).values():
+                await self._prepare_volume(key, takeover, parts)
+            finish = partial(takeover_db.finish, key=key, takeover=takeover, fetched=fetched)
+            await self._transact(finish, f"finish the failover of instance {_qualified_names(instances)}", waits=True)
             await node.watermark.advance()
-        for instance in group:
+        for instance in instances:
             self._maas.schedule_sync(instance)
-        return [one.id for one in group]
+        return takeover.instances
 
     async def _check_promotable(self, id: str) -> None:
         """Check that the data from which an instance's group is to start is here, and that its names are free."""
         view = self._node.store.view()
-        for instance in groups.of(view, expand(view, id)):
-            choice = db.requested_copy(view, instance.id, self._node.member)
-            if choice in ("", OLD_REPLICA):
-                await self._standby.check_promotable(instance)
-            else:
-                await self._diverged.check_startable(instance, choice)
+        member = self._node.member
+        ids = replica_db.replicated_ids(view, groups.of(view, expand(view, id)))
+        choice = takeover_db.requested_copy(view, id, member)
+        parts = [part for volume in ids for part in replica_db.parts_of(view, volume, incomplete=True)]
+        if chosen := takeover_db.chosen_data(view, member, choice):
+            await self._diverged.check_startable(chosen.values())
+        else:
+            for volume in ids:
+                await self._standby.check_present(volume)
+        await self._standby.check_names_free(parts)
 
     async def _take_from_member(self, id: str, pending: Handover) -> None:
         try:
@@ -130,69 +152,72 @@ class Takeovers:
         names = _qualified_names(groups.of(view, instance))
         request = f"fail over instance {names} from {name_of(view, instance.record.member)}"
         report = freshness.report_of(self._node.members, instance.record.member)
-        take_over = partial(db.take_over, id=id, host=self._instances.host, release=release, report=report)
+        take_over = partial(takeover_db.take_over, id=id, host=self._instances.host, release=release, report=report)
         await self._transact(take_over, request)
         logger.warning("taking over instance", instance=names)
 
-    async def _create_volumes(self, group: list[Expanded]) -> list[Divergence]:
-        """Create a group's local volumes from the chosen or else the newest data. Return what the old member gave."""
+    async def _create_volumes(self, takeover: Takeover) -> dict[str, Divergence]:
+        """Create the local volumes from the chosen or else the newest data. Return what the old member gave, by key."""
         view = self._node.store.view()
-        for instance in group:
-            await self._instances.root_volumes.remove_stale_logs(instance.qualified_name)
-        choices = {one.id: db.chosen_copy(view, one.id, self._node.member) for one in group}
-        if not any(choices.values()) and (fetched := await self._fetch_newer(db.with_replica(view, group))):
+        all_volumes = by_volume(takeover.volumes).items()
+        volumes = {id: parts for id, parts in all_volumes if failover_policy.is_replicated(view, parts[-1].pool)}
+        if chosen := takeover_db.chosen_data(view, takeover.member, takeover.copy):
+            await self._diverged.create_volumes((part for parts in volumes.values() for part in parts), chosen.values())
+            return {}
+        if fetched := await self._fetch_newer(takeover, volumes):
             return fetched
-        for instance in group:
-            if choices[instance.id] in ("", OLD_REPLICA):
-                await self._standby.promote(instance)
-            else:
-                await self._diverged.create_volumes(instance, choices[instance.id])
-        return []
+        for parts in volumes.values():
+            await self._standby.promote(parts)
+        return {}
 
-    async def _fetch_newer(self, instances: list[Expanded]) -> list[Divergence]:
-        """Create volumes from the old member's data. Return none unless that has worked for all of the instances."""
-        fetched = []
+    async def _fetch_newer(self, takeover: Takeover, volumes: Mapping[str, list[VolumeRef]]) -> dict[str, Divergence]:
+        """Create volumes from the old member's data. Return no records unless that has worked for all of them."""
         try:
-            for instance in instances:
-                found = await self._diverged.find_newer(instance.id)
-                if found is None:
-                    return []
-                member, left = found
-                newer = await self._differences.receive(member, left)
-                await self._standby.promote(instance, newer)
-                await self._diverged.fetch(member, left, newer)
-                fetched.append(left)
+            records = await self._diverged.find_newer(takeover)
+            for left in records.values():
+                newer = await self._differences.receive(takeover.source, left)
+                for id in left.volume_ids:
+                    await self._standby.promote(volumes[id], newer.get(id, ""))
+                await self._diverged.fetch(takeover.source, left, newer)
         except (NodeError, DriverError, OSError) as error:
             logger.warning(
                 "cannot fetch the newest data from the old member: using the replica",
-                instance=_qualified_names(instances),
+                instance=", ".join(map(self._reports.name, takeover.instances)),
                 error=error_message(error),
             )
-            return []
-        return fetched
+            return {}
+        return records
 
-    async def _provide_volumes(self, instance: Expanded) -> None:
-        storage, view = self._storage, self._node.store.view()
+    async def _prepare_volume(self, key: str, takeover: Takeover, parts: list[VolumeRef]) -> None:
+        """Make a volume ready for use: activate it on shared storage, or else check that it exists and set its size.
+
+        Args:
+            parts: Its snapshots, followed by the volume.
+        """
+        store = self._node.store
+        root_volumes = self._instances.root_volumes
+        volume = parts[-1]
+        driver = self._storage.driver(volume.pool)
 
         async def confirm() -> None:
-            await self._node.store.confirm()
-            if not db.is_failing_over(self._node.store.view(), instance.id, self._node.member):
+            await store.confirm()
+            if store.view().get(TAKEOVERS, key) != takeover:
                 raise NodeError("The instance has failed over to another member")
 
-        for *snapshots, volume in db.volumes_of(view, instance):
-            driver = storage.driver(volume.pool)
-            if driver.is_shared:
-                await driver.evict(host_volume(volume), confirm)
-                for part in (*snapshots, volume):
-                    await driver.activate(host_volume(part))
-            elif volume.kind is Kind.CUSTOM:
-                await apply_size(driver, volumes_db.locate(view, volume.id)[1])
-            else:
-                await self._instances.root_volumes.apply_quota(instance)
-        pool, name = instance.record.pool, instance.qualified_name
-        if failover_policy.is_replicated(view, pool):
-            await self._instances.root_volumes.sync_to_disk(pool, name, ())
-        storage.link_all(pool, name)
+        if driver.is_shared:
+            await driver.evict(volume.on_host, confirm)
+            for part in parts:
+                await driver.activate(part.on_host)
+        elif not await driver.has_volume(volume.on_host):
+            raise NodeError(f"The {volume.on_host} is missing, although it has been created")
+        elif volume.kind is Kind.CUSTOM:
+            await apply_size(driver, volumes_db.locate(store.view(), volume.id)[1])
+            await fsutil.sync(driver.path(volume.on_host))
+        else:
+            await root_volumes.apply_quota(expand(store.view(), volume.id))
+            await root_volumes.sync_to_disk(volume.pool, volume.name, ())
+        if volume.kind is Kind.CONTAINER:
+            self._storage.link_all(volume.pool, volume.name)
 
     async def start(self, id: str, is_due: Callable[[str], bool]) -> None:
         """Start an instance of this member that was running before its failover, or before it was fenced.

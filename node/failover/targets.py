@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping
 
 from lxdnode.node.errors import NodeError
 from lxdnode.node.evacuation.policy import STOP_MODES
-from lxdnode.node.failover import db
+from lxdnode.node.failover import replica_db
 from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.members.db import name_of
@@ -47,10 +47,11 @@ def choose_target(node: Node, instance: Expanded, targets: Mapping[str, int], ex
             needs_memory=False,
         )
     reasons = []
-    obstacles = db.standby_obstacles(view, instance, node.members) | dict.fromkeys(exclude, "has failed to start it")
-    for found in db.group_replicas(view, groups.of(view, instance)):
+    obstacles = replica_db.standby_obstacles(view, instance, node.members)
+    obstacles |= dict.fromkeys(exclude, "has failed to start it")
+    for found in replica_db.group_replicas(view, groups.of(view, instance)):
         member = found.member
-        if not found.replica.copies or found.replica.is_outdated:
+        if found.is_outdated:
             continue
         if found.missing:
             reasons.append(f'the replica on {name_of(view, member)} lacks the volume "{found.missing}"')

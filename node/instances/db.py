@@ -38,7 +38,7 @@ from lxdnode.node.networks import nic_acls, nic_aliases
 from lxdnode.node.profiles import bounds
 from lxdnode.node.projects import limits, trash
 from lxdnode.node.records import lifecycle_events
-from lxdnode.node.records.failover import FAILOVERS, HANDOVERS, REPLICAS, replicas_of
+from lxdnode.node.records.failover import FAILOVERS, HANDOVERS, discard_copies
 from lxdnode.node.records.instance_keys import INSTANCE_KEYS
 from lxdnode.node.records.instances import (
     FAILURES,
@@ -589,8 +589,7 @@ def mark_deleting(tx: Tx, id: str) -> None:
     instance = expand(tx, id)
     check_deletable(instance)
     tx.put(INSTANCES, id, msgspec.structs.replace(instance.record, phase="deleting"))
-    for member, replica in list(replicas_of(tx, id)):
-        tx.put(REPLICAS, str(member), msgspec.structs.replace(replica, state="discarded"), id)
+    discard_copies(tx, id)
 
 
 def delete_records(tx: Tx, id: str) -> None:

@@ -2,7 +2,8 @@
 
 A local volume is on one member, so a group moves, is replicated, fails over and is backed up as a whole. An instance
 that shares nothing is a group of one. No record describes a group: it follows from the disks. Rejected: a stored
-group, which every change of a device, profile or volume would have to keep up to date.
+group, which every change of a device, profile or volume would have to keep up to date. No stored data depends on the
+present group: replicas belong to volumes, and a move or takeover records its instances and volumes.
 """
 
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
@@ -12,7 +13,6 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError
-from lxdnode.node.records.failover import FAILING_OVER
 from lxdnode.node.records.instances import INSTANCES, Expanded, expand, int_config
 from lxdnode.node.storage import disks
 from lxdnode.node.store.tables import Tx, View
@@ -61,34 +61,21 @@ def once(view: View, group: Sequence[Expanded], key: Hashable, compute: Callable
     return view.cached((key, next(iter(known))), compute) if is_known else compute()
 
 
-def carries(view: View, instance: Expanded, volume: str) -> bool:
-    """Return whether the volume with an ID is sent with an instance that attaches it, as opposed to another one.
-
-    That is its oldest user, so that a new instance does not cause a complete transfer. During a failover, it stays the
-    one whose replica has the volume, even if an older instance on the new member names the volume too.
-    """
-    return all(_precedence(instance) <= _precedence(first) for first in _sharing(view, instance, volume)[:1])
-
-
 def _sharing(view: View, instance: Expanded, volume: str) -> Sequence[Expanded]:
-    """Return the users of a volume that are in an instance's project and on its member, by `_precedence`."""
+    """Return the users of a volume that are in an instance's project and on its member."""
     # Read through a transaction, this would conflict with every change of any instance.
     source = view.peek if isinstance(view, Tx) else view
     place = (instance.project, instance.record.member)
 
     def find() -> list[Expanded]:
         users = (user for user in disks.users(source, volume) if (user.project, user.record.member) == place)
-        return sorted(filter(_is_settled, users), key=_precedence)
+        return list(filter(_is_settled, users))
 
     return source.cached((_sharing, volume, place), find)
 
 
 def _is_settled(instance: Expanded) -> bool:
     return instance.record.phase not in ("pending", "deleting")
-
-
-def _precedence(instance: Expanded) -> tuple[bool, tuple[float, str]]:
-    return instance.record.operation != FAILING_OVER, _age(instance)
 
 
 def _age(instance: Expanded) -> tuple[float, str]:

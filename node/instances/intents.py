@@ -115,7 +115,7 @@ class UpdateIntent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MoveIntent(msgspec.Struct):
-    """Intent record for an instance move. The local data is deleted if the instance ends up elsewhere.
+    """Intent record for an instance move. The local data is retired if the instance ends up elsewhere.
 
     Attributes:
         side: Role of this member. With "take", the other member is offline and this one decides the outcome alone. With
@@ -123,8 +123,7 @@ class MoveIntent(msgspec.Struct):
             deleted.
         operation: ID of the move operation that brought the data.
         volumes: The custom volumes that move along, and their snapshots.
-        is_replicated: Some of the data moves as a replica.
-        receiver: On the sending side, the ID of the target member.
+        replicated: IDs of the volumes that move as replicas, which may include the root volume.
     """
 
     side: Literal["send", "receive", "take", "pool"]
@@ -135,8 +134,7 @@ class MoveIntent(msgspec.Struct):
     target: str = ""
     operation: str = ""
     volumes: list[VolumeRef] = []
-    is_replicated: bool = False
-    receiver: int = 0
+    replicated: list[str] = []
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -283,9 +281,8 @@ async def wait_for_recovery(node: Node, id: str) -> None:
 
 
 def has_replicated_move(local_state: LocalState, id: str) -> bool:
-    """Return whether a move is using this member's replica or parent copies of an instance."""
-    intent = local_state.get(MOVES, id)
-    return intent is not None and intent.is_replicated
+    """Return whether a move is using this member's replica or parent copies of the volume with an ID."""
+    return any(id in intent.replicated for _instance, intent in local_state.all(MOVES))
 
 
 def departures(local_state: LocalState) -> set[str]:

@@ -4,6 +4,7 @@ The `moving` phase acts as a fence. The target's commit and the source's rollbac
 them can succeed.
 """
 
+import time
 from collections.abc import Collection
 
 import msgspec
@@ -16,7 +17,7 @@ from lxdnode.node.instances import name_reservations, snapshot_db
 from lxdnode.node.instances.config import cloud_init, validation, volatile
 from lxdnode.node.members import db as member_db
 from lxdnode.node.moves import volumes
-from lxdnode.node.records.failover import LEASES
+from lxdnode.node.records.failover import LEASES, MOVE_COPIES, MoveCopy
 from lxdnode.node.records.instances import INSTANCES, KIND, STATUS, STOPPED, Instance, Status, check_created, expand
 from lxdnode.node.records.members import settings_of
 from lxdnode.node.records.projects import qualify
@@ -128,6 +129,27 @@ def complete(tx: Tx, id: str, name: str, operation: str, host: instance_db.Host,
     tx.put(INSTANCES, id, moved)
     status = tx.get(STATUS, id) or Status()
     tx.put(STATUS, id, msgspec.structs.replace(status, volatile=kept, state=status.state if live else STOPPED))
+
+
+def record_received(tx: Tx, id: str, operation: str, member: int, volumes: Collection[str], taken_at: float) -> None:
+    """Record a `MoveCopy` of each of some volumes on the target of an instance's move. Raises MoveAborted."""
+    _check_moving(_get(tx, id), operation)
+    for volume in volumes:
+        tx.put(MOVE_COPIES, str(member), MoveCopy(taken_at), volume)
+
+
+def record_left(tx: Tx, volumes: Collection[str], source: int, target: int) -> None:
+    """In the commit of a move, record that it is now the source whose files of some volumes are a `MoveCopy`."""
+    forget_copies(tx, volumes, target)
+    for volume in volumes:
+        tx.put(MOVE_COPIES, str(source), MoveCopy(time.time()), volume)
+
+
+def forget_copies(tx: Tx, volumes: Collection[str], member: int) -> None:
+    """Delete a member's `MoveCopy` records of some volumes, if it has any."""
+    for volume in volumes:
+        if tx.get(MOVE_COPIES, str(member), volume):
+            tx.delete(MOVE_COPIES, str(member), volume)
 
 
 def check_target(tx: Tx, id: str, target: int) -> None:

@@ -61,7 +61,7 @@ class Ending(Enum):
     KEEP = auto()
     """It has the instance, and resumes it if it is frozen for the move."""
     REMOVE = auto()
-    """It stops the instance and deletes the local data."""
+    """It stops the instance, and deletes those of its local files that have a reason for that."""
     KEEP_OLD_POOL = auto()
     """It deletes the copy in the new pool."""
     KEEP_NEW_POOL = auto()

@@ -1,29 +1,31 @@
 """Finish or roll back an instance's move on either side, by its outcome in the database, also after a crash."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
 from typing import TypeVar
 
 import structlog
 import trio
 
-from lxdnode.drivers.storage.base import Volume
-from lxdnode.node.errors import NotFound, Unavailable
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage.base import Kind
+from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.instances import name_reservations
 from lxdnode.node.instances.intents import MOVES, MoveIntent
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.volumes.backup_paths import remove as remove_backups
 from lxdnode.node.machinery.locks import Action
 from lxdnode.node.machinery.work_queue import JobKind
-from lxdnode.node.members.db import members
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.moves.decisions import Ending, what_ends_move
 from lxdnode.node.moves.replicator import Replicator
-from lxdnode.node.records.failover import has_diverged
+from lxdnode.node.records.failover import MOVE_COPIES, REPLICAS, VolumeRef, by_volume, has_diverged
 from lxdnode.node.records.instances import INSTANCES, Instance
-from lxdnode.node.records.storage import POOLS, VOLUMES
+from lxdnode.node.records.storage import POOLS, VOLUMES, to_driver_volume
 from lxdnode.node.state import Node
-from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage import deletions
 from lxdnode.node.storage.manager import Storage
+from lxdnode.node.storage.retirement import original_of
 from lxdnode.node.store.tables import Tx
 
 T = TypeVar("T")
@@ -86,41 +88,46 @@ class MoveRecovery:
             async with self._node.locks.hold(id, Action.MOVE):
                 await self._finalize(id)
 
-    async def finish_departure(self, id: str) -> None:
-        """Wait until this member has made its replica of an instance that has just moved away, if there is one."""
-        intent = self._node.local_state.get(MOVES, id)
-        if intent and intent.side == "send" and not await self.try_finalize(id):
-            raise Unavailable("the outcome of the instance's move is not known yet")
+    async def finish_departures(self, volumes: Collection[str]) -> None:
+        """Wait until this member has made its replicas of those volumes that have just moved away."""
+        await self.finish_moves(volumes, sides=("send",))
 
-    async def _finalize(self, id: str) -> bool:
-        """Clean up after a move: roll it back if it did not commit, and delete any unused local data.
+    async def finish_moves(self, volumes: Collection[str], sides: Collection[str] = ("send", "receive")) -> None:
+        """Wait until this member has cleaned up after its moves of some volumes, or has failed to.
 
-        The target keeps the data it received until the move has ended, because its final transaction may still commit.
-
-        Returns:
-            True if the instance stays on this member, and in its original pool.
+        Raises:
+            Unavailable: The outcome of a move is not known yet, or the other member has not answered.
         """
-        intent = self._node.local_state.get(MOVES, id)
-        if intent is None:
-            return True
+        for id, intent in list(self._node.local_state.all(MOVES)):
+            is_concerned = id in volumes or any(part.id in volumes for part in intent.volumes)
+            if is_concerned and intent.side in sides and not await self.try_finalize(id):
+                raise Unavailable("the cleanup after the instance's move is not finished yet")
+
+    async def _finalize(self, id: str) -> None:
+        """Clean up after a move: roll it back if it did not commit, and delete any unused local data."""
+        if intent := self._node.local_state.get(MOVES, id):
+            await self._end(id, intent, await self._ending(id, intent))
+
+    async def _ending(self, id: str, intent: MoveIntent) -> Ending:
+        """Return how a move ends on this member, or raise Unavailable if it may still commit."""
         ending, reason = await self._decide(id, intent)
         if ending is Ending.WAIT:
             raise Unavailable(reason)
         logger.debug("ending a move", instance=intent.name, ending=ending.name, reason=reason)
+        return ending
+
+    async def _end(self, id: str, intent: MoveIntent, ending: Ending) -> None:
         if ending is Ending.REMOVE:
             await self.remove_local_data(id, intent)
         elif ending in (Ending.KEEP_OLD_POOL, Ending.KEEP_NEW_POOL) and not self._is_name_reused(id, intent.name):
-            unused = intent.target if ending is Ending.KEEP_OLD_POOL else intent.pool
-            instance = get_instance(self._node, id)
-            await self._root_volumes.delete_from_pool(unused, intent.name, intent.snapshots, instance)
+            await self._remove_from_other_pool(id, intent, has_moved=ending is Ending.KEEP_NEW_POOL)
         elif ending is Ending.KEEP:
             if intent.side == "send" and self._storage.shared.is_shared(get_instance(self._node, id).pool):
                 await self._root_volumes.acquire_shared(get_instance(self._node, id), intent.snapshots)
-            if intent.side == "receive" and intent.is_replicated:
-                await self.replicator.arrived(id)
+            for volume in intent.replicated if intent.side == "receive" else ():
+                await self.replicator.arrived(volume)
             await self._instances.runner.resume_after_move(id)
         await self.clear_intent(id)
-        return ending not in (Ending.REMOVE, Ending.KEEP_NEW_POOL)
 
     async def _decide(self, id: str, intent: MoveIntent) -> tuple[Ending, str]:
         """Roll a move back if that is up to this member, and return the result of `what_ends_move`."""
@@ -133,34 +140,98 @@ class MoveRecovery:
             instance = self._node.store.view().get(INSTANCES, id)
         return what_ends_move(intent, instance, is_here=instance is not None and instance.member == self._node.member)
 
+    async def _remove_from_other_pool(self, id: str, intent: MoveIntent, *, has_moved: bool) -> None:
+        reason: deletions.Reason = deletions.Scratch()
+        if has_moved:
+            reason = await self._storage.retirement.retire([id], lambda _tx: None, "move instance")
+        unused = intent.pool if has_moved else intent.target
+        instance = get_instance(self._node, id)
+        await self._root_volumes.delete_from_pool(unused, intent.name, intent.snapshots, instance)
+
     async def remove_local_data(self, id: str, intent: MoveIntent) -> None:
-        """Stop a moved instance and delete its local data, unless another local instance has taken its name."""
-        has_failed_over = has_diverged(self._node.store.view(), self._node.member, id)  # Its data is then kept.
-        if not has_failed_over and intent.side == "send" and intent.is_replicated:
-            await self.replicator.left(id)
-        if not self._is_name_reused(id, intent.name) and not has_failed_over:
+        """Stop an instance that is on another member, and delete what its move has left here.
+
+        Files whose volume has lost its record stay, as orphaned volumes.
+
+        Raises:
+            Unavailable: The member that has the instance must confirm that, and has not answered.
+        """
+        node = self._node
+        root = VolumeRef(id, intent.pool, Kind.CONTAINER, intent.name)
+        snapshots = [VolumeRef("", intent.pool, Kind.SNAPSHOT, f"{intent.name}/{name}") for name in intent.snapshots]
+        volumes = {id: [*snapshots, root]} | by_volume(intent.volumes)
+        unused = {volume: parts for volume, parts in volumes.items() if self._is_unused(parts[-1])}
+        created = Instance(name=intent.name, member=node.member, pool=intent.pool)
+        if id in unused:
             await self._instances.runner.kill_by_name(intent.name)
-            created = Instance(name=intent.name, member=self._node.member, pool=intent.pool)
-            await self._root_volumes.release(created, intent.snapshots)
-        if not (has_failed_over or self._is_only_copy(id, intent)):
-            await self._remove_volumes(intent)
-        remove_backups(self._node.directory, intent.backups)
+            if self._storage.shared.is_shared(intent.pool):
+                del unused[id]
+                await self._root_volumes.release(created, intent.snapshots)
+        for volume, reason in (await self._reasons_to_delete(intent, unused)).items():
+            if not self._is_unused(unused[volume][-1]):  # A client may have reused the name meanwhile.
+                continue
+            if volume == id:
+                await self._root_volumes.release(created, intent.snapshots)
+            else:
+                driver = self._storage.driver(unused[volume][-1].pool)
+                await deletions.delete_volumes(driver, [part.on_host for part in unused[volume]], reason)
+        forget = partial(move_db.forget_copies, volumes=volumes, member=node.member)
+        await transact(node, f"member:{node.member}", forget)
+        remove_backups(node.directory, intent.backups)
 
-    def _is_only_copy(self, id: str, intent: MoveIntent) -> bool:
-        """Return whether an instance that has left was dropped together with its new member."""
+    def _is_unused(self, volume: VolumeRef) -> bool:
+        """Return whether the local files under a volume's name are in a pool that exists, and are only a move's.
+
+        They are not if the name belongs to one of this member's records, or if a failover has left them here.
+        """
         view = self._node.store.view()
-        is_removed = intent.side == "send" and all(member.number != intent.receiver for member in members(view))
-        return is_removed and view.get(INSTANCES, id) is None
+        if has_diverged(view, self._node.member, volume.id):
+            return False
+        if volume.kind is Kind.CONTAINER:
+            return not self._is_name_reused(volume.id, volume.name)
+        pool_id = view.find(POOLS.kind, volume.pool)
+        own = (record for _id, record in view.all(VOLUMES, pool_id or "") if record.member == self._node.member)
+        return pool_id is not None and volume.on_host not in map(to_driver_volume, own)
 
-    async def _remove_volumes(self, intent: MoveIntent) -> None:
-        """Delete the local copies of a move's custom volumes, except what this member has a record for."""
-        for part in intent.volumes:
-            view = self._node.store.view()
-            if pool_id := view.find(POOLS.kind, part.pool):
-                own = (pair for pair in view.all(VOLUMES, pool_id) if pair[1].member == self._node.member)
-                volume = Volume(part.kind, part.name)
-                if not any(volume in volumes_db.with_snapshots(view, *pair) for pair in own):
-                    await self._storage.driver(part.pool).delete_volume(volume)
+    async def _reasons_to_delete(
+        self, intent: MoveIntent, volumes: Mapping[str, Sequence[VolumeRef]]
+    ) -> dict[str, deletions.Reason]:
+        """Return, by volume ID, why the local files of a move can be deleted. Those that must stay are left out."""
+        node = self._node
+        reasons = dict[str, deletions.Reason]()
+        unconfirmed = []
+        for id, parts in volumes.items():
+            if id in intent.replicated and intent.side == "receive":
+                reasons[id] = deletions.Scratch()  # They were made from the replica, which stays.
+            elif id in intent.replicated and await self.replicator.left(id):
+                reasons[id] = deletions.Replaced()
+            elif self._is_discarded(id):
+                reasons[id] = deletions.Requested()
+            elif not await self._has_any(parts):
+                reasons[id] = deletions.Scratch()
+            elif original_of(node.store.view(), id):
+                unconfirmed.append(id)
+            else:
+                logger.warning("keeping the files of a lost volume (see lxd-node adopt)", volume=parts[-1].name)
+        if unconfirmed:
+            forget = partial(move_db.forget_copies, volumes=unconfirmed, member=node.member)
+            reasons |= dict.fromkeys(
+                unconfirmed, await self._storage.retirement.retire(unconfirmed, forget, "move instance")
+            )
+        return reasons
+
+    def _is_discarded(self, id: str) -> bool:
+        """Return whether a user has deleted a volume since a move has left its files here."""
+        view = self._node.store.view()
+        copy = view.get(MOVE_COPIES, str(self._node.member), id)
+        replica = view.get(REPLICAS, str(self._node.member), id)
+        return bool((copy and copy.is_discarded) or (replica and replica.state == "discarded"))
+
+    async def _has_any(self, parts: Sequence[VolumeRef]) -> bool:
+        for part in reversed(parts):
+            if await self._storage.driver(part.pool).has_volume(part.on_host):
+                return True
+        return False
 
     def _is_name_reused(self, id: str, name: str) -> bool:
         """Return whether a name belongs to a different instance on this member."""
@@ -192,18 +263,25 @@ class MoveRecovery:
         )
 
     async def finalize_or_defer(self, id: str) -> bool:
-        """Clean up after an instance move, or defer the cleanup if the move's outcome is not known yet.
+        """Clean up after an instance move, and leave to the background whatever cannot be done now.
 
-        A deferred cleanup is retried in the background, and the instance stays busy meanwhile.
+        The instance stays busy while the move's outcome is not known.
 
         Returns:
             False if the instance is known to have left this member or its original pool.
         """
-        try:
-            return await self._finalize(id)
-        except Unavailable:
-            self.finalize_in_background(id)
+        intent = self._node.local_state.get(MOVES, id)
+        if intent is None:
             return True
+        ending = Ending.WAIT
+        try:
+            ending = await self._ending(id, intent)
+            await self._end(id, intent, ending)
+        except (NodeError, DriverError, OSError) as error:
+            self.finalize_in_background(id)
+            if ending in (Ending.WAIT, Ending.KEEP) and not isinstance(error, Unavailable):
+                raise
+        return ending not in (Ending.REMOVE, Ending.KEEP_NEW_POOL)
 
     async def clear_intent(self, id: str) -> None:
         """Forget a move that needs no further cleanup on this member."""

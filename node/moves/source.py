@@ -147,7 +147,7 @@ class MoveSource:
             self._node.store.dry_run(move.begin)
             for one, handover in handovers.items():
                 handover.incremental = not await self._needs_tar(one, is_running=live is not None)
-                handover.is_replicated = self._uses_replica(one, handover)
+                handover.replicated = self._replicated_volumes(one, handover)
             if live and migration and method is Method.STREAM:
                 await self._send_machine(live, migration, move)
             elif running:
@@ -172,11 +172,11 @@ class MoveSource:
             raise move_db.VolumesChanged(get_instance(self._node, ids[0]).name)
         return carried
 
-    def _uses_replica(self, id: str, handover: HandoverRequest) -> bool:
-        """Return whether a move has volumes on btrfs or ZFS, which are replicated."""
+    def _replicated_volumes(self, id: str, handover: HandoverRequest) -> list[str]:
+        """Return the IDs of the volumes of an instance's move that are on btrfs or ZFS, and so are replicated."""
         view = self._node.store.view()
-        pools = {get_instance(self._node, id).pool, *(group[-1].pool for group in handover.volumes)}
-        return any(failover_policy.is_replicated(view, pool) for pool in pools)
+        pools = {id: get_instance(self._node, id).pool} | {parts[-1].id: parts[-1].pool for parts in handover.volumes}
+        return [volume for volume, pool in pools.items() if failover_policy.is_replicated(view, pool)]
 
     async def _send_stopped(self, move: _Move) -> None:
         try:
@@ -228,23 +228,21 @@ class MoveSource:
                 self._root_volumes.snapshot_names(id),
                 backups,
                 volumes=handover.parts,
-                is_replicated=handover.is_replicated,
-                receiver=move.target,
+                replicated=handover.replicated,
             )
             await self._node.local_state.put(MOVES, id, intent)
         await transact(self._node, move.requestor, move.begin)
         for id, handover in move.handovers.items():
-            if handover.is_replicated:  # Otherwise the target would refuse only after it has received all data.
+            if handover.replicated:  # Otherwise the target would refuse only after it has received all data.
                 await self._request(id, move.target, "check-move", handover)
 
     async def _send_pass(self, move: _Move) -> None:
         """Bring the target's copy of all volumes up to date. Unless the pass is `ahead`, the target then commits."""
         handover = move.handover
-        replicated = [id for id, one in move.handovers.items() if one.is_replicated]
+        replicated = [volume for request in move.handovers.values() for volume in request.replicated]
         if replicated and (handover.ahead or not handover.machine):
-            parts = {part.id for one in move.handovers.values() for part in one.parts}
             send = self._recovery.replicator.send
-            taken_at = await send(replicated, move.target, handover.operation, {*replicated, *parts})
+            taken_at = await send(list(move.handovers), replicated, move.target, handover.operation)
             move = move.changed(replica_taken_at=taken_at)
         companions = {id: one for id, one in move.handovers.items() if id != move.id}
         for id, one in companions.items():
@@ -347,7 +345,8 @@ class MoveSource:
             instance = expand(view, id)
             handover.mirrored = live_machine.mirrored_volumes(view, instance, handover.machine, handover.volumes)
             # QEMU sends the disks itself, so a replication is only worthwhile to have a replica at all times.
-            handover.is_replicated = failover_policy.is_eligible(view, id)
+            if not failover_policy.is_eligible(view, id):
+                handover.replicated = []
             try:
                 await self._begin(move)
                 await self._node.watermark.advance()  # A daemon that did not know of the move would resume the guest.

@@ -1,5 +1,6 @@
 """The target side of an instance's move: fetch its data from the source member, and take it over."""
 
+import time
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
@@ -16,7 +17,6 @@ from lxdnode.drivers.storage.base import Driver, Volume
 from lxdnode.drivers.storage.refresh import Stage
 from lxdnode.drivers.storage.rsync import Destination
 from lxdnode.node.errors import NodeError, Unavailable
-from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.interface import LiveMigrationDriver, MachineDescription
@@ -58,7 +58,7 @@ class HandoverRequest(msgspec.Struct):
         restarts: The instance is running, and may be stopped before the final pass.
         incremental: Fetch snapshots with rsync. Otherwise each is sent in full with tar.
         volumes: The custom volumes that move along.
-        is_replicated: Those volumes, including the root volume, whose pools can replicate are in the target's replica.
+        replicated: IDs of the volumes that the target gets as replicas, which may include the root volume.
         replica_taken_at: That of the replica that belongs to this pass.
         machine: The virtual machine of a live move. Its pre-copy pass is the only one with files.
         mirrored: The volumes whose disks that machine sends itself (see `live_machine.mirrored_volumes`).
@@ -76,7 +76,7 @@ class HandoverRequest(msgspec.Struct):
     restarts: bool = False
     incremental: bool = False
     volumes: Carried = []
-    is_replicated: bool = False
+    replicated: list[str] = []
     replica_taken_at: float = 0.0
     machine: MachineDescription | None = None
     mirrored: dict[str, int] = {}
@@ -125,7 +125,7 @@ class MoveTarget:
         """Raise the error with which `receive` would refuse a move, if it is known before any data has arrived."""
         await self._node.wait_until_ready()
         await self._node.store.catch_up()
-        request = msgspec.structs.replace(request, is_replicated=False)  # The replica does not exist yet.
+        request = msgspec.structs.replace(request, replicated=[])  # The replicas do not exist yet.
         async with self._node.locks.hold(id, Action.MOVE):
             instance = self._moving(id, request)
             if not self._storage.shared.is_shared(instance.record.pool):
@@ -152,8 +152,8 @@ class MoveTarget:
             earlier = self._node.local_state.get(MOVES, id)
             if earlier and earlier.volumes:
                 await self._recovery.remove_local_data(id, earlier)
-            await self._write_intent(id, side, get_instance(self._node, id).qualified_name, request)
             undo.add("finalize the move", self._recovery.finalize_in_background, id)
+            await self._write_intent(id, side, get_instance(self._node, id).qualified_name, request)
             yield
         if request.waits:
             self._recovery.finalize_in_background(id)  # Cleans up if the commit never comes.
@@ -181,9 +181,23 @@ class MoveTarget:
             self._root_volumes.snapshot_names(id),
             operation=request.operation,
             volumes=request.parts,
-            is_replicated=request.is_replicated,
+            replicated=request.replicated,
         )
         await self._node.local_state.put(MOVES, id, intent)
+        await self._record_received(id, request, 0.0)
+
+    def _sent_as_files(self, id: str, request: HandoverRequest) -> list[str]:
+        """Return the IDs of the volumes of an instance's move that are neither shared nor sent as replicas."""
+        root = [] if self._storage.shared.is_shared(get_instance(self._node, id).pool) else [id]
+        ids = (*root, *(parts[-1].id for parts in request.volumes))
+        return [volume for volume in ids if volume not in request.replicated]
+
+    async def _record_received(self, id: str, request: HandoverRequest, taken_at: float) -> None:
+        """Record that this member has files of a move, which are complete as of the Unix time `taken_at` or not yet."""
+        if ids := self._sent_as_files(id, request):
+            member = self._node.member
+            write = partial(move_db.record_received, id=id, operation=request.operation, member=member)
+            await transact(self._node, f"member:{request.member}", partial(write, volumes=ids, taken_at=taken_at))
 
     async def _check_names_free(self, id: str, name: str, request: HandoverRequest) -> None:
         local_state = self._node.local_state
@@ -269,6 +283,7 @@ class MoveTarget:
         id = instance.id
         intent = self._node.local_state.get(MOVES, id)
         is_first = intent is None or intent.operation != request.operation
+        started_at = time.time()
         if is_first:
             await self._prepare(instance, request)
         else:
@@ -278,6 +293,8 @@ class MoveTarget:
         await self._promote(id, request, is_first=is_first)
         await self._fetch_root_volume(instance, request, is_first=is_first)
         await self._fetch_custom_volumes(id, request, is_first=is_first)
+        if request.ahead and not layout_of(instance.type).has_disk:  # A disk image is sent only in the last pass.
+            await self._record_received(id, request, started_at)
         self._recovery.first_pass_received[id] = request.operation
 
     async def _prepare(self, instance: Expanded, request: HandoverRequest) -> None:
@@ -286,17 +303,15 @@ class MoveTarget:
         await self._write_intent(id, "receive", self._new_volume_name(id, request), request)
         await self._root_volumes.remove_stale_logs(self._new_volume_name(id, request))
 
-    def _is_in_replica(self, pool: str, request: HandoverRequest) -> bool:
-        return request.is_replicated and failover_policy.is_replicated(self._node.store.view(), pool)
-
     async def _promote(self, id: str, request: HandoverRequest, *, is_first: bool) -> None:
-        """Create what is in the replica: the snapshots in the first pass, and the volumes in the last."""
+        """Create what is in the replicas: the snapshots in the first pass, and the volumes in the last."""
         name = self._new_volume_name(id, request)
-        promote = partial(self._recovery.replicator.promote, id, name, request.replica_taken_at)
-        if request.is_replicated and is_first:
-            await promote(snapshots=True)
-        if request.is_replicated and not request.ahead:
-            await promote(snapshots=False)
+        for volume in request.replicated:
+            promote = partial(self._recovery.replicator.promote, volume, name, request.replica_taken_at)
+            if is_first:
+                await promote(snapshots=True)
+            if not request.ahead:
+                await promote(snapshots=False)
 
     async def _fetch_root_volume(self, instance: Expanded, request: HandoverRequest, *, is_first: bool) -> None:
         id = instance.id
@@ -304,7 +319,7 @@ class MoveTarget:
         name = self._new_volume_name(id, request)
         snapshots = self._root_volumes.snapshot_names(id)
         renamed = msgspec.structs.replace(instance.record, name=request.name)
-        if self._is_in_replica(pool, request):
+        if id in request.replicated:
             if not request.ahead:
                 self._storage.link_all(pool, name)
                 await self._root_volumes.set_quota(renamed, root_size(instance))
@@ -326,7 +341,7 @@ class MoveTarget:
         for *_snapshots, volume in request.volumes:
             driver = self._storage.driver(volume.pool)
             record = volumes_db.locate(self._node.store.view(), volume.id)[1]
-            if not self._is_in_replica(volume.pool, request):
+            if volume.id not in request.replicated:
                 await self._fetch_files(id, request, volume.id, is_first=is_first)
             elif request.ahead:
                 continue
@@ -404,8 +419,9 @@ class MoveTarget:
         if request.volumes or len(request.group) > 1:
             move_db.carry_volumes(tx, id, host.member, request.volumes, request.group)
         move_db.complete(tx, id, request.name, request.operation, host, live=request.live)
-        if request.is_replicated:
-            self._recovery.replicator.exchange_roles(tx, id, request.member)
+        exchange_roles = partial(self._recovery.replicator.exchange_roles, tx, source=request.member)
+        without_replica = [volume for volume in request.replicated if not exchange_roles(volume)]
+        move_db.record_left(tx, [*self._sent_as_files(id, request), *without_replica], request.member, host.member)
 
     async def _commit_move(self, id: str, request: HandoverRequest) -> None:
         """Commit the move of an instance and its companions in one transaction, so that they are never apart."""
@@ -426,8 +442,8 @@ class MoveTarget:
                 self._new_volume_name(id, request)
             )  # The processes resume on the source.
             raise
-        for one in (one for one, own in requests.items() if own.is_replicated):
-            await self._recovery.replicator.arrived(one)
+        for volume in (volume for own in requests.values() for volume in own.replicated):
+            await self._recovery.replicator.arrived(volume)
 
     async def _fetch(self, id: str, request: HandoverRequest, pool: str, snapshots: list[str]) -> None:
         storage = self._storage

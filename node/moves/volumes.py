@@ -40,7 +40,7 @@ def carried(
     uses that of the target, unless `needs_all` is set, it asks for failover, or others move with it.
 
     Args:
-        group: IDs of all instances of the move. A volume that they share is in the result for one of them.
+        group: IDs of all instances of the move. A volume that they share is in the result for the lowest ID.
 
     Raises:
         Invalid: A volume can neither move nor stay.
@@ -59,7 +59,7 @@ def carried(
         if staying := [user for user in others if user.id not in group]:
             raise Invalid(f"The {label} {_explain_sharing(view, instance, staying, target)}")
         volumes_db.check_not_reserved(volume)
-        if groups.carries(view, instance, id):
+        if all(instance.id < user.id for user in others):
             snapshots = snapshots_db.list_snapshots(view, id)
             parts = [VolumeRef(one, pool, Kind.CUSTOM_SNAPSHOT, one) for one in snapshots]
             found[id] = [*parts, VolumeRef(id, pool, Kind.CUSTOM, to_driver_volume(volume).name)]

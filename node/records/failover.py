@@ -1,12 +1,14 @@
-"""Database records of leases, standby replicas, handovers, past failovers and diverged data."""
+"""Database records of leases, handovers and failovers, and of the other copies of volumes, such as replicas."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable
 from typing import Literal
+
+import msgspec
 
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.records.storage import Volume
-from lxdnode.node.store.tables import Record, Table, View
+from lxdnode.node.store.tables import Record, Table, Tx, View
 
 FAILING_OVER = "failover"
 """The `operation` of an instance in the phase `moving` whose new member has yet to create or activate its volumes."""
@@ -65,6 +67,7 @@ class Handover(Record, frozen=True):
         error: Why the handover was aborted, or "" while it is pending.
         copy: What an administrator has chosen to start for lack of a replica: `OLD_REPLICA`, the key of the target's
             diverged data, or "". It then waits for the lease to expire.
+        volumes: IDs of the instance's replicated volumes at the time of the request.
     """
 
     token: str
@@ -74,6 +77,7 @@ class Handover(Record, frozen=True):
     accepts_loss: bool = False
     error: str = ""
     copy: str = ""
+    volumes: tuple[str, ...] = ()
 
 
 class PastFailover(Record, frozen=True):
@@ -132,24 +136,65 @@ class Copy(Record, frozen=True):
 
 
 class Replica(Record, frozen=True):
-    """Database record of an instance's replica on a standby member, keyed by instance ID and member ID.
+    """Database record of a volume's replica on another member, keyed by volume ID and member ID.
 
-    It can outlive the instance's record. The replicas of a group are written in one transaction, and a shared volume is
-    in only one of them (see `groups.carries`).
+    A root volume has the ID of its instance. The replicas of a group are written in one transaction. A record can
+    outlive its volume's.
 
     Attributes:
-        copies: The last complete set of volumes and snapshots, or none during the first transfer.
+        copies: The last complete copies of the snapshots and then of the volume, or none during the first transfer.
         taken_at: Unix time of the state that they hold.
-        state: A `superseded` replica is no longer updated, but is kept until the `current` one is complete. The
-            standby deletes a `discarded` one. A `cached` one only makes a move back to its member incremental.
-        is_outdated: It is from before the latest failover, and lacks all writes since. It makes the next transfer
+        state: Only a `current` replica is updated. A `superseded` one is kept until the current one is complete, and
+            a `cached` one only makes a move back to its member incremental. A `spare` one is no longer needed, and
+            becomes `retired` once the original has been confirmed. A `discarded` one is deleted without that, because
+            a user has deleted its volume. The last two may be partly deleted.
+        is_outdated: It may lack many writes, such as all since the latest failover. It makes the next transfer
             incremental, but protects nothing: it is started only if an administrator chooses it.
+        obstacle: What its member has found on its host that would prevent a takeover, or "". It completes a sentence
+            that begins with the member's name.
+        successor: The new ID of a volume that has moved to another pool, project or member, or "".
     """
 
     copies: tuple[Copy, ...] = ()
     taken_at: float = 0.0
-    state: Literal["current", "superseded", "discarded", "cached"] = "current"
+    state: Literal["current", "superseded", "cached", "spare", "retired", "discarded"] = "current"
     is_outdated: bool = False
+    obstacle: str = ""
+    successor: str = ""
+
+    @property
+    def serves_failover(self) -> bool:
+        """Whether it is on a present or former standby, and is kept for a failover."""
+        return self.state in ("current", "superseded")
+
+    @property
+    def is_being_deleted(self) -> bool:
+        """Whether its member may have begun to delete it."""
+        return self.state in ("retired", "discarded")
+
+    def copy_of(self, volume: VolumeRef) -> Copy | None:
+        """Return the copy of a volume or snapshot, which may have been renamed since, or None."""
+        matching = (copy for copy in self.copies if (copy.volume.id, copy.volume.pool) == (volume.id, volume.pool))
+        return next(matching, None)
+
+    def without_snapshots(self) -> "Replica":
+        """Return a replica that has only the copy of the volume itself."""
+        return Replica(self.copies[-1:], self.taken_at)
+
+
+class MoveCopy(Record, frozen=True):
+    """Database record of a volume's files on one side of a move, keyed by volume ID and member ID.
+
+    The target has it until the move commits, and the source from then on until it deletes the files. Files that move as
+    a replica have only that record. It can outlive the volume's record.
+
+    Attributes:
+        taken_at: Unix time from which the files may lack writes, or 0 while the first pass is incomplete.
+        is_discarded: A user has deleted the volume.
+    """
+
+    taken_at: float = 0.0
+    is_discarded: bool = False
 
 
 class Divergence(Record, frozen=True):
@@ -159,7 +204,7 @@ class Divergence(Record, frozen=True):
     until they are opened, started or deleted. It can outlive the instance's record.
 
     Attributes:
-        instance: ID of the instance.
+        container: ID of the instance. A volume that several instances attached is in the record of the oldest.
         name: Its qualified name at the time.
         suffix: It ends with the UTC time of the failover.
         backups: Names of the instance's backups there, by ID. They have no other record any longer.
@@ -171,10 +216,11 @@ class Divergence(Record, frozen=True):
         custom: The records of the custom volumes at the time, by ID.
         since: Unix time from which the instance lacks the writes that they hold, or 0 if that is unknown.
         until: Unix time after which nothing was written to them.
-        common: The copies from which both they and the instance descend, without those of snapshots.
+        common: The copies from which both they and the instance descend, without those of snapshots, by volume ID.
         transfer: Whether the new member got all of their data, by a final replication or by fetching the files.
         is_replica: They are yet to be created from the member's replica, which a forced failover has passed over.
-        is_discarded: They are to be deleted. This is final.
+        is_discarded: A user has asked for their deletion. This is final.
+        is_retired: The instance has all of their data, so they are deleted while its member confirms that.
         group: The keys of the records that the same failover has left for all instances of a group, or none.
     """
 
@@ -189,11 +235,21 @@ class Divergence(Record, frozen=True):
     custom: dict[str, Volume] = {}
     since: float = 0.0
     until: float = 0.0
-    common: Replica = Replica()
+    common: dict[str, Replica] = {}
     transfer: Literal["partial", "replicated", "fetched"] = "partial"
     is_replica: bool = False
     is_discarded: bool = False
+    is_retired: bool = False
     group: tuple[str, ...] = ()
+
+    @property
+    def volume_ids(self) -> list[str]:
+        """The IDs of the root volume and the custom volumes."""
+        return list(by_volume(self.volumes))
+
+    def has(self, id: str) -> bool:
+        """Return whether it is that of the instance, or has the volume, with an ID."""
+        return id == self.container or any(volume.id == id for volume in self.volumes)
 
 
 class Takeover(Record, frozen=True):
@@ -203,11 +259,11 @@ class Takeover(Record, frozen=True):
 
     Attributes:
         member: ID of the new member.
+        source: ID of the old member.
         instances: IDs of the instances.
         volumes: Their root volumes and custom volumes, each after its snapshots.
         copy: That of the handover.
-        divergences: The keys of the records for the old member's volumes.
-        source: ID of the old member.
+        divergences: The keys of the old member's records, if their volumes may have writes that the replicas lack.
     """
 
     member: int
@@ -217,9 +273,15 @@ class Takeover(Record, frozen=True):
     copy: str = ""
     divergences: tuple[str, ...] = ()
 
+    @property
+    def volume_ids(self) -> list[str]:
+        """The IDs of the root volumes and the custom volumes."""
+        return list(by_volume(self.volumes))
+
 
 LEASES = Table("leases", Lease)
 REPLICAS = Table("replicas", Replica)
+MOVE_COPIES = Table("move-copies", MoveCopy)
 DIVERGENCES = Table("divergences", Divergence)
 DIVERGED = Table("diverged", Divergence)
 HANDOVERS = Table("handovers", Handover)
@@ -247,21 +309,48 @@ def handed_over_with(view: View, handover: Handover) -> list[str]:
     return [id for id, other in view.all(HANDOVERS) if other.token == handover.token and not other.error]
 
 
-def replicas_of(view: View, id: str) -> Iterator[tuple[int, Replica]]:
-    """Yield (member ID, record) for an instance's replicas that serve a failover: any empty one, then newest first."""
-    pairs = ((int(member), replica) for member, replica in view.all(REPLICAS, id))
-    kept = (pair for pair in pairs if pair[1].state in ("current", "superseded"))
-    return iter(sorted(kept, key=lambda pair: (bool(pair[1].copies), -pair[1].taken_at)))
+def replicas_of(view: View, id: str) -> dict[int, Replica]:
+    """Return the records of a volume's replicas in any state, by member ID."""
+    return {int(member): replica for member, replica in view.all(REPLICAS, id)}
+
+
+def set_replica(tx: Tx, id: str, member: int, replica: Replica, **changed: object) -> None:
+    """Write the record of a volume's replica on a member, with some fields `changed`."""
+    tx.put(REPLICAS, str(member), msgspec.structs.replace(replica, **changed), id)
+
+
+def discard_copies(tx: Tx, id: str, successor: str = "") -> None:
+    """Give up the replicas of a volume that is being deleted, and what moves have left of it.
+
+    Args:
+        successor: The ID under which the volume lives on, if this ends its move. Otherwise a user has asked for it.
+    """
+    for member, replica in replicas_of(tx, id).items():
+        if not successor:
+            set_replica(tx, id, member, replica, state="discarded")
+        else:
+            set_replica(tx, id, member, replica, state="retired", successor=successor)
+    for key, copy in list(tx.all(MOVE_COPIES, id)) if not successor else ():
+        tx.put(MOVE_COPIES, key, msgspec.structs.replace(copy, is_discarded=True), id)
+
+
+def by_volume(volumes: Iterable[VolumeRef]) -> dict[str, list[VolumeRef]]:
+    """Split a list in which each volume follows its snapshots into one such list for each volume, by ID."""
+    result = {}
+    parts = []
+    for volume in volumes:
+        parts.append(volume)
+        if not volume.kind.is_snapshot:
+            result[volume.id] = parts
+            parts = []
+    return result
 
 
 def has_diverged(view: View, member: int, id: str) -> bool:
-    """Return whether a member has data of an instance that has failed over, and has yet to set it aside."""
-    return any(divergence.container == id for _key, divergence in view.all(DIVERGENCES, str(member)))
+    """Return whether a member has data of an instance or volume that has failed over, and has yet to set it aside."""
+    return any(divergence.has(id) for _key, divergence in view.all(DIVERGENCES, str(member)))
 
 
 def is_volume_handed_over(view: View, volume: str) -> bool:
     """Return whether a replicated custom volume belongs to an instance whose handover is pending."""
-    ids = (id for id, handover in view.all(HANDOVERS) if not handover.error)
-    return any(
-        copy.volume.id == volume for id in ids for _, replica in replicas_of(view, id) for copy in replica.copies
-    )
+    return any(volume in handover.volumes for _id, handover in view.all(HANDOVERS) if not handover.error)

@@ -17,6 +17,7 @@ from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, not
 from lxdnode.node.images import db as image_db
 from lxdnode.node.members.db import check_not_witness
 from lxdnode.node.projects import trash
+from lxdnode.node.records.failover import discard_copies
 from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, STOPPED, Instance, expand
 from lxdnode.node.records.instances import KIND as CONTAINER
 from lxdnode.node.records.profiles import PROFILES, Profile
@@ -434,6 +435,7 @@ def mark_deleting(tx: Tx, pool: tuple[str, Pool], id: str, despite_profiles: boo
     if volume.kind == "custom" and users(tx, record.name, volume):
         raise Invalid(with_remedy("The storage volume is still in use", "Detach it from its instances and profiles"))
     tx.put(VOLUMES, id, msgspec.structs.replace(volume, phase="deleting"), pool_id)
+    discard_copies(tx, id)
 
 
 def delete_records(tx: Tx, pool_id: str, id: str) -> None:

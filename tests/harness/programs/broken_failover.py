@@ -6,11 +6,11 @@ from collections.abc import Callable
 
 from lxdnode.drivers.fence import process
 from lxdnode.node.errors import NodeError
-from lxdnode.node.failover import db
+from lxdnode.node.failover import takeover_db
 from lxdnode.node.failover.diverged import DivergedData
 from lxdnode.node.failover.replication import ReplicaRequest
 from lxdnode.node.failover.standby import Standby
-from lxdnode.node.records.failover import FAILOVERS
+from lxdnode.node.records.failover import FAILOVERS, Replica
 from tests.harness.chaos.simulation.__main__ import main
 from tests.harness.chaos.simulation.fakes.patches import returning, returning_soon
 
@@ -24,22 +24,25 @@ def _delete_diverged_data() -> None:
 
 
 def _never_finish_a_takeover() -> None:
-    db.finish = returning(None)
+    takeover_db.finish = returning(None)
 
 
 def _refuse_replicas_after_a_failover() -> None:
     receive = Standby._prepare
 
-    async def refuse(standby: Standby, id: str, request: ReplicaRequest) -> set[str]:
-        if standby._node.store.view().get(FAILOVERS, id):
+    async def refuse(standby: Standby, request: ReplicaRequest) -> dict[str, Replica]:
+        if standby._node.store.view().get(FAILOVERS, request.transfer.instances[0]):
             raise NodeError("The standby is broken")
-        return await receive(standby, id, request)
+        return await receive(standby, request)
 
     Standby._prepare = refuse  # type: ignore[assignment]
 
 
 def _start_a_process() -> None:
-    db.finish = lambda *_arguments, **_options: subprocess.run(["true"], check=True)  # type: ignore[assignment]
+    def run_a_program(*_arguments: object, **_options: object) -> None:
+        subprocess.run(["true"], check=True)
+
+    takeover_db.finish = run_a_program
 
 
 PATCHES: dict[str, Callable[[], None]] = {

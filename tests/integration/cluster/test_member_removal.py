@@ -126,7 +126,7 @@ def test_member_removed_while_offline_keeps_its_data(three: Cluster) -> None:
     disks.rename(disks.with_name("away"))
     unconfirmed = three[1].command("cluster", "remove", "--force", "m3", check=False)
     reported = unconfirmed.stdout.decode()
-    assert "To be dropped from the database (the data stays on disk):\n  instance precious of m3\n" in reported
+    assert "(the data stays on disk):\n  instance precious of m3: no other member has a copy" in reported
     assert "the cluster certificate will be replaced" in reported
     assert unconfirmed.returncode == 1 and three[1].get("/1.0/instances/precious")
     three[1].command("cluster", "remove", "--force", "--yes", "m3")

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
+from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock
 
@@ -11,10 +12,11 @@ import pytest
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.diagnostics import failover_checks
-from lxdnode.node.errors import Superseded
-from lxdnode.node.failover import copies, db, diverged
+from lxdnode.node.errors import NodeError, Superseded, Unavailable
+from lxdnode.node.failover import copies, diverged, replica_db, takeover_db
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances import snapshot_db
+from lxdnode.node.instances import intents, snapshot_db
+from lxdnode.node.machinery.local_state import LocalState
 from lxdnode.node.machinery.locks import Locks
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.records.failover import (
@@ -24,6 +26,7 @@ from lxdnode.node.records.failover import (
     LEASES,
     OLD_REPLICA,
     REPLICAS,
+    TAKEOVERS,
     Copy,
     Handover,
     Lease,
@@ -37,6 +40,7 @@ from lxdnode.node.records.settings import CLUSTER, CLUSTER_EXTRA, SETTINGS, Sett
 from lxdnode.node.records.storage import KIND, POOLS, Pool
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.snapshots.manager import Snapshots
+from lxdnode.node.storage.retirement import Retirement
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.fsm.state import State, apply
 
@@ -79,9 +83,10 @@ class Database:
         final = {"one": NEW.taken_at} if is_final else {}
         self.put(LEASES, str(source), Lease("token", 10, 2, ("one",), "expired", 300.0, final_replicas=final))
         self.put(HANDOVERS, "one", Handover("token", source, target, "a test", accepts_loss=True, copy=copy))
-        self.commit(lambda tx: db.take_over(tx, "one", instance_db.Host(target, 1, Range(10**5, 65536))))
+        self.commit(lambda tx: takeover_db.take_over(tx, "one", instance_db.Host(target, 1, Range(10**5, 65536))))
         if finishes:
-            self.commit(lambda tx: db.finish(tx, ["one"], target))
+            [(key, takeover)] = self.view.all(TAKEOVERS)
+            self.commit(lambda tx: takeover_db.finish(tx, key, takeover, {}))
 
     def lost_since(self) -> float:
         past = self.view.get(FAILOVERS, "one")
@@ -102,7 +107,8 @@ class ReturningMember:
         self.node = MagicMock(member=1, locks=Locks(), log=AsyncMock(), peers=AsyncMock())
         self.node.store = AsyncMock(view=lambda: cluster.view)
         self.node.store.transact.side_effect = lambda func, **_about: cluster.commit(func)
-        self.node.members.online = lambda: [MagicMock(number=number) for number in self.online]
+        self.node.members.reachable = lambda: self.online
+        self.node.peers.query.return_value = self.confirmation = MagicMock()
         self.replication = AsyncMock(preempted=lambda _id: nullcontext())
         self.replication.is_unchanged.return_value = True
 
@@ -115,6 +121,7 @@ class ReturningMember:
         driver.delete_volume.side_effect = lambda volume: self.volumes.discard(volume.name)
         driver.rename_volume.side_effect = rename
         storage = MagicMock(driver=lambda _pool: driver)
+        storage.retirement = Retirement(self.node, storage)
         runner = MagicMock(kill_by_name=AsyncMock())
         [(key, _record)] = self.cluster.view.all(DIVERGENCES, "1")
         await diverged.DivergedData(self.node, storage, runner, self.replication).set_aside(key)
@@ -140,6 +147,67 @@ async def test_unchanged_data_is_deleted_and_nothing_was_lost(cluster: Database,
     cluster.fail_over(2)
     await first.set_aside()
     assert (first.volumes, cluster.lost_since(), first.findings()) == (set(), 0, [])
+
+
+async def test_unchanged_data_is_kept_if_the_new_member_lacks_the_volume(
+    cluster: Database, first: ReturningMember
+) -> None:
+    cluster.fail_over(2)
+    first.confirmation.metadata.side_effect = NodeError("it is missing")
+    await first.set_aside()
+    assert len(first.volumes) == len(first.findings()) == 1
+
+
+async def test_unchanged_data_waits_for_the_answer_of_the_new_member(cluster: Database, first: ReturningMember) -> None:
+    cluster.fail_over(2)
+    first.node.peers.query.side_effect = Unavailable("it does not answer")
+    with pytest.raises(Unavailable):
+        await first.set_aside()
+    assert first.volumes == {"one"}
+
+
+async def test_deletion_that_a_crash_has_interrupted_needs_the_new_member_again(
+    cluster: Database, first: ReturningMember
+) -> None:
+    cluster.fail_over(2)
+    cluster.commit(lambda tx: copies.retire_unchanged(tx, 1, dict(tx.all(DIVERGENCES, "1"))))
+    first.online = {1, 3}
+    await first.set_aside()
+    assert len(first.volumes) == 1
+    assert [impact for impact, _message in first.findings()] == ["notice"]
+
+
+@pytest.mark.parametrize(
+    ("name", "taken_at", "state", "is_outdated", "is_chosen", "expected"),
+    [
+        ("new", 200, "current", False, True, False),
+        ("other", 100, "superseded", False, False, False),
+        ("other", 100, "superseded", True, True, True),
+        ("other", 100, "cached", False, True, False),
+        ("other", 300, "current", False, False, True),
+        ("other", 300, "spare", False, True, True),
+        ("other", 300, "superseded", True, False, False),
+    ],
+)
+def test_which_replicas_a_failover_keeps_as_diverged_data(
+    name: str, taken_at: float, state: Any, is_outdated: bool, is_chosen: bool, expected: bool
+) -> None:
+    replica = Replica((Copy(ROOT, name),), taken_at, state, is_outdated)
+    assert takeover_db.is_passed_over(replica, NEW, is_chosen=is_chosen) == expected
+
+
+async def test_files_of_an_interrupted_operation_are_not_sent_after_its_intent_is_dropped(
+    cluster: Database, tmp_path: Path
+) -> None:
+    cluster.fail_over(2, finishes=False)
+    node = MagicMock(member=1, local_state=LocalState(tmp_path))
+    node.store.view = lambda: cluster.view
+    await node.local_state.put(intents.REFRESHES, "one", intents.RefreshIntent("stage", {}, [], "[]"))
+    old_member = diverged.DivergedData(node, MagicMock(), MagicMock(), MagicMock())
+    await old_member.drop_intents()
+    assert not node.local_state.names(intents.REFRESHES)
+    with pytest.raises(NodeError, match="unknown state"):
+        old_member.check_settled("one", ROOT)
 
 
 async def test_volume_that_is_gone_does_not_prove_that_nothing_was_lost(
@@ -208,8 +276,8 @@ async def test_data_that_was_handed_over_is_missing_only_if_it_has_changed(
 def test_replica_that_was_cached_before_a_failover_protects_nothing(cluster: Database) -> None:
     cluster.put(REPLICAS, "3", msgspec.structs.replace(OLD, state="cached"), "one")
     cluster.fail_over(2)
-    cluster.commit(lambda tx: db.assign_standby(tx, "one", 2, 3))
-    [found] = db.group_replicas(cluster.view, [expand(cluster.view, "one")])
+    cluster.commit(lambda tx: replica_db.assign_standby(tx, replica_db.Transfer(2, 3, ("one",)), ["one"]))
+    [found] = replica_db.group_replicas(cluster.view, [expand(cluster.view, "one")])
     assert found.member == 3 and not found.is_usable
 
 

@@ -15,7 +15,7 @@ from lxdnode.drivers.fence.control import Watchdog
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import NodeError, Unavailable
-from lxdnode.node.failover import db
+from lxdnode.node.failover import db, takeover_db
 from lxdnode.node.failover.monitor import ColdStart
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.fencing import lease as lease_module
@@ -201,7 +201,7 @@ async def test_handover_needs_its_own_confirmation_or_an_expired_lease(member: M
 
     def outcome(tx: Tx, release: db.Release | None) -> str:
         with pytest.raises(NodeError) as error:  # There is no replica, which is checked next.
-            db.take_over(tx, "one", instance_db.Host(2, 1, None), release)
+            takeover_db.take_over(tx, "one", instance_db.Host(2, 1, None), release)
         return "allowed" if "replica lacks" in str(error.value) else "refused"
 
     tx = Tx(member.store.log.state)

@@ -3,7 +3,7 @@
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, MagicMock
 
 import trio
 
@@ -32,7 +32,7 @@ async def test_late_takeover_commit_does_not_leave_container_busy(tmp_path: Path
     await node.local_state.put(MOVES, "id", MoveIntent("take", "ceph", "c", []))
     move_db.begin(late := Tx(log.state), "id", "c", "operation", is_abandoned=True)
 
-    await MoveRecovery(node, AsyncMock(), AsyncMock(), AsyncMock()).recover()
+    await MoveRecovery(node, MagicMock(), AsyncMock(), AsyncMock()).recover()
     assert not node.local_state.names(MOVES)
     await log.commit(late.transaction("test", "begin", 1))
     assert store.view().get(INSTANCES, "id") == abandoned

@@ -32,7 +32,7 @@ def replica(*names: str) -> Replica:
 )
 def test_confirmation_counts_only_for_its_own_replica(confirmed: Replica, at: int, expected: int) -> None:
     report = freshness.Report(confirmed={freshness.key_of(confirmed): at})
-    assert report.current_at(replica("a", "b")) == expected
+    assert report.current_at([replica("a", "b")]) == expected
 
 
 @pytest.mark.parametrize(

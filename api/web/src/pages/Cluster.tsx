@@ -225,7 +225,7 @@ function RemovalEffect({ member, isServing }: { member: Member; isServing: boole
           isOffline
             ? "It cannot be reached, so it can only be removed by force. Do that only if it is gone for good."
             : "It becomes an empty standalone server.",
-          isOffline && lost.length > 0 && `The cluster forgets what only it has: ${lost.join("; ")}.`,
+          ...(isOffline ? lost.map((item) => `The cluster forgets the ${item}.`) : []),
           isOffline &&
             "Every login ends, including yours. The cluster's certificate is replaced, or must be if you supplied it.",
           trash > 0 && `Its part of the trash (${format.count(trash, "object")}) is lost, except in shared pools.`,

@@ -1,6 +1,4 @@
-about: The oldest user of a shared volume is deleted. The standby deletes the volume's replica before it has a new
-  one.
-fails_with: deleted the last replica
+about: The oldest user of a shared volume is deleted. The standby must keep the volume's replica.
 timing: 1
 steps:
 - - {event: request, kind: launch, choices: [false, true, m1, false, true, wi0, 1], through: m1}

@@ -1,6 +1,4 @@
-about: A volume is detached, and then its host fails. The new member deletes its old copy of the volume, which is the
-  only reachable one.
-fails_with: deleted the last reachable copy
+about: A volume is detached, and then its host fails. The standby must keep its replica until that host is back.
 timing: 1
 steps:
 - - {event: request, kind: launch, choices: [false, true, m1, false, true, wi0, 1], through: m1}

@@ -1,5 +1,4 @@
-about: A shared volume is detached from its oldest user. The standby deletes its replica before it has a new one.
-fails_with: deleted the last replica
+about: A shared volume is detached from its oldest user. The standby must keep the volume's replica.
 timing: 6142
 steps:
 - - {event: request, kind: launch, choices: [false, true, m3, false, true, wi7, 1], through: m1}

@@ -1,5 +1,4 @@
-about: A storage call fails while a move to another pool and member is undone. The copy in the other pool stays.
-fails_with: leaked data
+about: A storage call fails while a move to another pool and member is undone. The unused copy must be deleted later.
 timing: 7018
 steps:
 - - {event: request, kind: launch, choices: [true, true, m1, false, true, wi3, 6], through: m3}

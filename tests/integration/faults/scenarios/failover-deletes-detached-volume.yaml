@@ -1,6 +1,4 @@
-about: A profile drops a disk between the commit of a takeover and the creation of its volumes. Both copies of that
-  volume are deleted.
-fails_with: deleted the last copy
+about: A profile drops a disk between the commit of a takeover and the creation of its volumes. The volume must arrive.
 timing: 1
 steps:
 - - {event: request, kind: launch, choices: [false, true, m1, false, true, wi0, 1], through: m1}

@@ -1,5 +1,4 @@
-about: The source of a move is lost and removed by force. The target deletes the files that it has received.
-fails_with: deleted the last copy
+about: The source of a move is lost and removed by force. The target must keep the files that it has received.
 timing: 1
 steps:
 - - {event: request, kind: launch, choices: [false, false, m1, false, true, wi0, 1], through: m1}

@@ -1,6 +1,4 @@
-about: An instance moves, and its new member is lost and removed by force. The old member deletes the replica that it
-  had kept for a move back, which is the only copy left.
-fails_with: deleted the last copy
+about: An instance moves, and its new member is lost and removed by force. The old member must keep its cached replica.
 timing: 1
 steps:
 - - {event: request, kind: launch, choices: [false, true, m1, false, true, wi0, 1], through: m1}

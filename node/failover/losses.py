@@ -1,0 +1,34 @@
+"""Describe the data that the forced removal of a member gives up."""
+
+from lxdnode.drivers.storage import registry
+from lxdnode.node.failover import copies, freshness, replica_db
+from lxdnode.node.failover.inventory import copies_of
+from lxdnode.node.instances import failover_policy
+from lxdnode.node.machinery.timeutil import to_datetime
+from lxdnode.node.members.db import name_of
+from lxdnode.node.members.members import Members
+from lxdnode.node.store.tables import View
+
+_NOUNS = {"replica": "a replica", "diverged": "diverged data", "move": "a copy from a move"}
+
+
+def of_volume(view: View, id: str, member: int, members: Members) -> str:
+    """Say what is left of a member's instance or custom volume, given by ID, without that member."""
+    if registry.find(failover_policy.pool_driver(view, replica_db.volume_ref(view, id).pool)).is_shared:
+        return "its data stays in the shared pool"
+    newest = next((copy for copy in copies_of(view, id) if copy.member != member), None)
+    if newest is None:
+        return "no other member has a copy, so all of its data is given up"
+    report = freshness.report_of(members, member)
+    until = to_datetime(report.current_at([newest.replica]) if newest.replica else newest.until)
+    holder = name_of(view, newest.member)
+    return f"{holder} keeps {_NOUNS[newest.kind]} with {copies.period(None, until)}, and later writes are given up"
+
+
+def diverged_data(view: View, member: int, members: Members) -> list[str]:
+    """Describe each entry of a member's diverged data."""
+    found = (copies.describe(view, entry, members) for entry in copies.listed(view) if entry.member == member)
+    return [
+        f"diverged data {copy.name} of {copy.location}: {copies.period(copy.since, copy.until)} are given up"
+        for copy in found
+    ]

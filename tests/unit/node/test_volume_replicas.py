@@ -1,0 +1,250 @@
+"""A replica belongs to its volume, and is deleted only for a reason. The transactions are real, the pools are not."""
+
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager, nullcontext
+from unittest.mock import AsyncMock, MagicMock, Mock
+
+import msgspec
+import pytest
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage.base import Volume
+from lxdnode.node.errors import NodeError, PreconditionFailed, Unavailable
+from lxdnode.node.failover import db, losses, replica_db, replication, status
+from lxdnode.node.failover.inventory import copies_of
+from lxdnode.node.failover.replica_db import Transfer
+from lxdnode.node.failover.standby import RECEIVED, Standby
+from lxdnode.node.records.failover import (
+    LEASES,
+    MOVE_COPIES,
+    TAKEOVERS,
+    Copy,
+    Lease,
+    MoveCopy,
+    Replica,
+    discard_copies,
+    replicas_of,
+    set_replica,
+)
+from lxdnode.node.records.instances import INSTANCES
+from lxdnode.node.records.members import Member
+from lxdnode.node.records.storage import VOLUMES
+from lxdnode.node.storage.retirement import Retirement
+from tests.harness.failover_database import Database, devices
+
+MEMBERS = Mock(
+    failed_pools=lambda _member: (),
+    reachable=lambda: {1, 2, 3},
+    replication_report=lambda _member: b"",
+    has_lost_quorum=lambda: False,
+    online=lambda: [Member(number=2, name="m2")],
+)
+
+
+class StandbyHost:
+    """Member 2, which has replicas of the instances `a` and `b` and of their shared volume `x`.
+
+    Attributes:
+        sets: The names of its received copies, by set.
+        volumes: The names of its volumes.
+        online: The members that it reaches.
+    """
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.cluster = Database({"a": "x", "b": "x"}, "ab")
+        self.cluster.replicate("ab", 2)
+        self.cluster.commit(lambda tx: tx.put(LEASES, "1", Lease("token", 10, 2, ("a", "b"))))
+        self.sets = {RECEIVED + id: {id} for id in "abx"}
+        self.volumes = set[str]()
+        self.online = {1, 2, 3}
+        self.replicas = AsyncMock()
+        self.replicas.names.side_effect = lambda name: self.sets[name]
+        self.replicas.prune.side_effect = lambda name, kept: self.sets[name].intersection_update(kept)
+        self.replicas.promote.side_effect = lambda _set, _name, volume: self.volumes.add(volume.name)
+        self.replicas.receive.side_effect = lambda set_name, name, *_stream: self.sets[set_name].add(name)
+        monkeypatch.setattr("lxdnode.drivers.storage.registry.replicas_of", lambda _driver: self.replicas)
+        self.standby = Standby(node := self._node(), storage := self._storage())
+        storage.retirement = Retirement(node, storage)
+
+    def _node(self) -> MagicMock:
+        async def never(_argument: object) -> None:
+            await trio.sleep_forever()
+
+        @asynccontextmanager
+        async def exchange(*_request: object) -> AsyncIterator[Mock]:
+            yield Mock(status=200)
+
+        node = self.cluster.node(2)
+        node.members.reachable = lambda: self.online
+        node.peers = Mock(query=AsyncMock(return_value=Mock()), wait_offline=never, exchange=exchange)
+        node.log.wait_until = never
+        return node
+
+    def _storage(self) -> Mock:
+        async def has_volume(volume: Volume) -> bool:
+            return volume.name in self.volumes
+
+        driver = Mock(has_volume=has_volume)
+        return Mock(
+            driver=lambda _pool: driver, mounted_drivers=lambda: [driver], mount_lock=lambda _pool: nullcontext()
+        )
+
+    def obsolete(self) -> str:
+        return "".join(id for id in "abx" if replica_db.is_obsolete(self.cluster.view, id, 2))
+
+    async def dispose_all(self) -> None:
+        for id in self.obsolete():
+            await self.standby.dispose(id)
+
+    def kept(self) -> str:
+        return "".join(id for id in "abx" if self.sets[RECEIVED + id])
+
+    async def receive(self, *, is_check: bool = False) -> None:
+        """Receive an increment of each volume, or only check the replicas."""
+        replicas = {id: replicas_of(self.cluster.view, id)[2] for id in "abx"}
+        parents = {}
+        for id, old in replicas.items() if not is_check else ():
+            replicas[id] = Replica((Copy(old.copies[-1].volume, f"new-{id}"),), 2)
+            parents[f"new-{id}"] = id
+        await self.standby.receive(replication.ReplicaRequest(Transfer(1, 2, ("a", "b")), replicas, parents))
+
+    def status(self) -> status.FailoverStatus:
+        return status.status_of(self.cluster.view, self.cluster["b"], MEMBERS)
+
+
+@pytest.fixture
+def host(monkeypatch: pytest.MonkeyPatch) -> StandbyHost:
+    return StandbyHost(monkeypatch)
+
+
+async def test_deleting_the_oldest_user_keeps_the_replica_of_the_shared_volume(host: StandbyHost) -> None:
+    host.cluster.commit(lambda tx: (discard_copies(tx, "a"), tx.delete(INSTANCES, "a")))
+    host.online = {2, 3}
+    await host.dispose_all()
+    assert (host.kept(), host.volumes, host.status().status) == ("bx", set(), "Protected")
+
+
+async def test_switching_protection_off_keeps_the_replicas_until_their_member_answers(host: StandbyHost) -> None:
+    for name in "ab":
+        host.cluster.change(name, config={})
+    host.online = {2, 3}
+    with pytest.raises(Unavailable, match="m1 has the other copy, and is offline"):
+        await host.dispose_all()
+    assert host.kept() == "abx"
+    host.online = {1, 2, 3}
+    await host.dispose_all()
+    assert (host.kept(), host.obsolete()) == ("", "")
+
+
+@pytest.mark.parametrize("taken", ["", "default_x"])
+async def test_replicas_of_a_removed_member_become_orphans_and_change_their_names_together(
+    host: StandbyHost, taken: str
+) -> None:
+    host.volumes.add(taken)
+    host.cluster.commit(
+        lambda tx: [tx.delete(INSTANCES, "a"), tx.delete(INSTANCES, "b"), tx.delete(VOLUMES, "x", "pool")]
+    )
+    await host.dispose_all()
+    suffix = db.diverged_suffix(1) if taken else ""
+    assert host.volumes == {taken, *(name + suffix for name in ("a", "b", "default_x"))}
+    assert (host.kept(), host.obsolete()) == ("", "")
+
+
+@pytest.mark.parametrize("is_check", [False, True])
+async def test_data_in_the_place_of_a_volume_ends_the_protection_until_it_is_gone(
+    host: StandbyHost, is_check: bool
+) -> None:
+    host.volumes.add("default_x")
+    await host.receive(is_check=is_check)
+    assert host.status().status == "Unprotected"
+    assert "its standby m2 has other data in the place of pool/custom/default_x" in host.status().message
+    host.volumes.clear()
+    await host.receive(is_check=True)
+    assert host.status().status != "Unprotected"
+
+
+@pytest.mark.parametrize(
+    ("message", "error"), [("failed to clone extents", PreconditionFailed), ("No space left on device", DriverError)]
+)
+async def test_failed_increment_is_rejected_unless_the_pool_is_full(
+    host: StandbyHost, message: str, error: type[Exception]
+) -> None:
+    host.replicas.receive.side_effect = DriverError(message)
+    with pytest.raises(error):
+        await host.receive()
+    assert host.sets == {RECEIVED + id: {id} for id in "abx"}
+
+
+async def test_volume_is_sent_in_full_after_two_rejected_increments() -> None:
+    attempts = []
+
+    async def attempt(in_full: Collection[str]) -> float:
+        attempts.append(set(in_full))
+        if "x" not in in_full:
+            raise replication._Rejected("x", "failed to clone extents")
+        return 1.0
+
+    await replication._with_fallback(attempt)
+    assert attempts == [set(), set(), {"x"}]
+
+
+def test_instance_that_joins_a_group_takes_the_standby_of_the_shared_volume() -> None:
+    cluster = Database({"a": "y", "b": "x"}, "ab")
+    cluster.replicate("a", 3)
+    cluster.replicate("b", 2)
+    cluster.change("a", devices=devices("xy"))
+    ids = replica_db.replicated_ids(cluster.view, [cluster["a"], cluster["b"]])
+    assert replica_db.standby_of(cluster.view, replica_db.leading_volume(cluster.view, ids)) == 2
+
+
+def taken_over() -> Database:
+    """Return a database in which member 2 has yet to create the volumes of `a` and `b`, and `x` has been detached."""
+    cluster = Database({"a": "x", "b": "x"}, "ab")
+    cluster.replicate("ab", 2)
+    cluster.expire(1, {"a": 2, "b": 2})
+    cluster.take_over(2)
+    for name in "ab":
+        cluster.change(name, devices={})
+    return cluster
+
+
+def test_takeover_keeps_a_volume_that_is_detached_before_it_has_finished() -> None:
+    cluster = taken_over()
+    [(_key, takeover)] = cluster.view.all(TAKEOVERS)
+    assert "x" in takeover.volume_ids
+    assert not replica_db.is_obsolete(cluster.view, "x", 2)
+    assert [(copy.kind, copy.member) for copy in copies_of(cluster.view, "x")] == [("diverged", 1), ("replica", 2)]
+    cluster.finish(2)
+    assert (copies_of(cluster.view, "x")[0].kind, copies_of(cluster.view, "x")[0].member) == ("original", 2)
+
+
+def test_second_failover_leaves_the_other_volumes_to_the_first_takeover() -> None:
+    cluster = taken_over()
+    cluster.replicate("b", 3)
+    cluster.expire(2, {"b": 3})
+    cluster.take_over(3)
+    takeovers = {takeover.member: takeover.volume_ids for _key, takeover in cluster.view.all(TAKEOVERS)}
+    assert takeovers == {2: ["a", "x"], 3: ["b"]}
+
+
+def test_replica_that_is_being_deleted_cannot_be_started() -> None:
+    cluster = Database({"b": ""}, "b")
+    cluster.replicate("b", 2)
+    retired = msgspec.structs.replace(replicas_of(cluster.view, "b")[2], state="retired")
+    cluster.commit(lambda tx: set_replica(tx, "b", 2, retired))
+    cluster.expire(1, {"b": 2})
+    with pytest.raises(NodeError, match="lacks the volume"):
+        cluster.take_over(2)
+
+
+def test_forced_removal_names_the_newest_copy_of_each_volume() -> None:
+    cluster = Database({"a": "x", "b": ""}, "a")
+    cluster.replicate("a", 2, taken_at=60)
+    cluster.commit(lambda tx: tx.put(MOVE_COPIES, "3", MoveCopy(120), "x"))
+    cluster.commit(lambda tx: tx.put(MOVE_COPIES, "3", MoveCopy(), "b"))
+    assert [losses.of_volume(cluster.view, id, 1, MEMBERS) for id in "axb"] == [
+        "m2 keeps a replica with the writes until 1970-01-01 00:01:00 UTC, and later writes are given up",
+        "m3 keeps a copy from a move with the writes until 1970-01-01 00:02:00 UTC, and later writes are given up",
+        "no other member has a copy, so all of its data is given up",
+    ]
