@@ -24,6 +24,7 @@ from lxdnode.drivers.storage.keys import IDMAP_KEYS, LAST_MAP
 from lxdnode.drivers.storage.registry import find as find_driver
 from lxdnode.drivers.storage.vm_volumes import is_vm_volume
 from lxdnode.node.cluster_admin.raft_supervisor import STALE_MARKER, kept_databases
+from lxdnode.node.cluster_admin.renamed_pools import RenamedPool
 from lxdnode.node.errors import Invalid, NotFound
 from lxdnode.node.exports import format as backup_format
 from lxdnode.node.exports.format import BackupConfig, BackupInstance, BackupVolume
@@ -55,6 +56,8 @@ class OrphanMetadata:
         project: For a volume snapshot, the project of its custom volume.
         root_volume: For an instance or its snapshot, the entry of its volume in `backup.yaml`.
         disk_size: Bytes of a virtual machine's disk, or 0.
+        former_pool: The name that the pool of an instance or its snapshot has in `backup.yaml`, or "".
+        renamed_pools: The pools whose volumes its disks may name by a former name.
     """
 
     record: BackupInstance | Custom | VolumeSnapshot
@@ -64,6 +67,8 @@ class OrphanMetadata:
     project: str = DEFAULT_PROJECT
     root_volume: BackupVolume = field(default_factory=BackupVolume)
     disk_size: int = 0
+    former_pool: str = ""
+    renamed_pools: Sequence[RenamedPool] = ()
 
 
 @dataclass(frozen=True)
@@ -207,7 +212,8 @@ def _parse_description(volume: Volume, text: bytes) -> OrphanMetadata | None:
         devices = {name: device for name, device in saved.devices.items() if device.get("type") != "nic"}
         privileges = ", ".join(privileged_settings(saved.config, devices, set()))
         source = f"as in {BACKUP_YAML}" + (f", with {privileges}" if privileges else "")
-        return OrphanMetadata(saved, source, root_volume=config.volume_of(snapshot))
+        former_pool = config.pool.name if config.pool else ""
+        return OrphanMetadata(saved, source, root_volume=config.volume_of(snapshot), former_pool=former_pool)
     described = volume_backup_format.decode(text).config
     owner = described.volume
     if volume.kind is Kind.CUSTOM_SNAPSHOT and described.volume_snapshots:

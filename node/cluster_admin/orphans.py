@@ -6,7 +6,7 @@ request. Diverged data is no orphan, but is opened with the same means.
 
 import dataclasses
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -22,7 +22,7 @@ from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
 from lxdnode.drivers.storage.block_volume_files import current_size
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
 from lxdnode.drivers.storage.vm_volumes import is_vm_volume
-from lxdnode.node.cluster_admin import orphan_metadata
+from lxdnode.node.cluster_admin import orphan_metadata, renamed_pools
 from lxdnode.node.cluster_admin.orphan_metadata import OrphanMetadata
 from lxdnode.node.cluster_admin.resource_hooks import ResourceManagers
 from lxdnode.node.errors import AlreadyExists, NodeError, Unavailable
@@ -257,7 +257,7 @@ class Orphans:
                         metadata[orphan] = replace(metadata.pop(orphan), disk_size=await current_size(path))
             except (NodeError, DriverError) as error:
                 results[orphan] = OrphanResult(orphan.name, problem=str(error))
-        for orphan, recovered in metadata.items():
+        for orphan, recovered in (await self._with_renamed_pools(metadata)).items():
             try:
                 await work(orphan, recovered)
                 results[orphan] = OrphanResult(
@@ -266,6 +266,22 @@ class Orphans:
             except (NodeError, DriverError) as error:
                 results[orphan] = OrphanResult(orphan.name, problem=str(error))
         return [results[orphan] for orphan in volumes]
+
+    async def _with_renamed_pools(self, metadata: dict[_Orphan, OrphanMetadata]) -> dict[_Orphan, OrphanMetadata]:
+        """Add `renamed_pools` to the metadata of orphans. If pools had the same name, an instance means its own."""
+        names = sorted({(recovered.former_pool, orphan.pool) for orphan, recovered in metadata.items()})
+        pools = [
+            await renamed_pools.describe(self._storage.driver(name), former)
+            for former, name in names
+            if former not in ("", name)
+        ]
+        result = dict(metadata)
+        for orphan, recovered in metadata.items():
+            if recovered.former_pool:
+                own = [pool for pool in pools if (pool.former, pool.name) == (recovered.former_pool, orphan.pool)]
+                others = [pool for pool in pools if pool.former != recovered.former_pool]
+                result[orphan] = replace(recovered, renamed_pools=own + others)
+        return result
 
     def _missing_profiles(self, orphan: _Orphan, recovered: OrphanMetadata) -> str:
         """Return a remark that names the profiles which an adopted instance loses, or "" if all exist."""
@@ -291,7 +307,9 @@ class Orphans:
             return self._write_snapshot(tx, orphan, recovered.project, recovered.volume, recovered.record)
         project, name = split_qualified(orphan.volume.name)
         _check_project_exists(tx, project)
-        saved = _adapt_to_cluster(tx, project, recovered.record, orphan.pool, name)
+        if recovered.renamed_pools:
+            renamed_pools.update_profiles(tx, recovered.renamed_pools)
+        saved = _adapt_to_cluster(tx, project, recovered.record, orphan.pool, name, recovered.renamed_pools)
         keys, description = recovered.root_volume.user_keys, recovered.root_volume.description
         keys |= {"size": str(recovered.disk_size)} if recovered.disk_size else {}
         if orphan.volume.kind is Kind.SNAPSHOT:
@@ -416,10 +434,17 @@ def _as_separate_instance(view: View, saved: BackupInstance, name: str, expanded
     return msgspec.structs.replace(saved, config=config, devices=devices)
 
 
-def _adapt_to_cluster(tx: Tx, project: str, saved: BackupInstance, pool: str, name: str) -> BackupInstance:
-    """Return recovered metadata with only the profiles that exist, and with the root disk on the orphan's pool."""
+def _adapt_to_cluster(
+    tx: Tx, project: str, saved: BackupInstance, pool: str, name: str, renamed: Sequence[renamed_pools.RenamedPool]
+) -> BackupInstance:
+    """Return recovered metadata with only the profiles that exist, and with the root disk on the orphan's pool.
+
+    Disks follow their volumes to the `renamed` pools. If a profile had to keep such a disk, a local one overrides it.
+    """
     names = [name for name in saved.profiles if profile_ids(tx, project, [name])]
     existing = [profile for _, profile in find_profiles_for_create(tx, project, names)]
     expanded = apply_profiles(existing, {}, saved.devices)[1]
-    devices = snapshot_db.with_root_pool(saved.devices, expanded, pool)
+    changed = renamed_pools.changed_disks(tx, project, expanded, renamed)
+    expanded = expanded | changed
+    devices = snapshot_db.with_root_pool(saved.devices | changed, expanded, pool)
     return _as_separate_instance(tx, msgspec.structs.replace(saved, profiles=names, devices=devices), name, expanded)

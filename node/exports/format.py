@@ -88,12 +88,19 @@ def _overlay_addresses(view: View, instance: Expanded) -> dict[str, list[str]]:
     return {device: port.addresses for device, port in ports_of(view, instance.id).items()}
 
 
+class BackupPool(msgspec.Struct):
+    """The entry of the instance's storage pool in `backup.yaml`."""
+
+    name: str = ""
+
+
 class BackupConfig(msgspec.Struct):
     """Contents of `backup.yaml`. Newer LXD servers write `instance` instead of `container`."""
 
     container: BackupInstance | None = None
     instance: BackupInstance | None = None
     snapshots: list[BackupInstance] = []
+    pool: BackupPool | None = None
     volume: BackupVolume | None = None
     volume_snapshots: list[BackupVolume] = []
 

@@ -128,3 +128,51 @@ def test_pool_of_lxd_is_recovered(
     ours.lxc("delete", "--force", name)
     check_volume(ours, pool, "data")
     ours.lxc("storage", "delete", pool)
+
+
+def test_disks_follow_their_volumes_when_a_pool_of_lxd_gets_a_new_name(
+    request: pytest.FixtureRequest, neighbours: InteropPair, peers: dict[str, Daemon]
+) -> None:
+    """lxd-node has its own pool `former`, with other volumes named `taken` and `namesake`."""
+    lxd = peers["lxd"]
+    ours = peers["lxd-node"]
+    in_profile = ("profiled", "taken")
+    volumes = ("own", "namesake", "detached", *in_profile)
+
+    def disk(volume: str) -> tuple[str, ...]:
+        return volume, "disk", "pool=former", f"source={volume}", f"path=/{volume}"
+
+    def notes(*names: str) -> list[str]:
+        output = ours.lxc("exec", "-T", "renamed", "--", "cat", *(f"/{name}/note" for name in names)).stdout
+        return output.decode().split()
+
+    for server, names in ((lxd, volumes), (ours, ("taken", "namesake"))):
+        server.lxc("storage", "create", "former", "dir")
+        for name in names:
+            server.lxc("storage", "volume", "create", "former", name)
+            note(server, "former", name).write_text(f"{name}\n" if server is lxd else "foreign\n")
+        server.lxc("profile", "create", "disks")
+        for name in in_profile:
+            server.lxc("profile", "device", "add", "disks", *disk(name))
+    lxd.lxc("init", "bb", "renamed", "--storage", "former", "--profile", "default", "--profile", "disks")
+    for name in ("own", "namesake", "detached"):
+        lxd.lxc("config", "device", "add", "renamed", *disk(name))
+    lxd.lxc("snapshot", "renamed", "first")
+    lxd.lxc("config", "device", "remove", "renamed", "detached")
+    lxd.kill()
+    request.addfinalizer(partial(neighbours.revive, lxd))
+
+    ours.lxc("storage", "create", "new", "dir", "source.recover=true", f"source={lxd.directory}/storage-pools/former")
+    ours.command("adopt", "--yes")
+    pools = {name: device["pool"] for name, device in ours.get("/1.0/profiles/disks")["devices"].items()}
+    assert pools == {"profiled": "new", "taken": "former"}
+    ours.lxc("start", "renamed")
+    assert notes("own", "namesake", *in_profile) == ["own", "namesake", *in_profile]
+    ours.lxc("restore", "renamed", "first")
+    assert notes(*volumes) == list(volumes)
+    ours.lxc("delete", "--force", "renamed")
+    ours.lxc("profile", "delete", "disks")
+    for pool, names in (("new", volumes), ("former", ("taken", "namesake"))):
+        for name in names:
+            ours.lxc("storage", "volume", "delete", pool, name)
+        ours.lxc("storage", "delete", pool)
