@@ -33,6 +33,7 @@ from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import canonical, number
 from lxdnode.drivers.instance_type import INSTANCE_TYPES
 from lxdnode.drivers.storage.snapshot_keys import is_never
+from lxdnode.node.auth import attachments
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.cluster_admin import groups as cluster_groups
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
@@ -48,7 +49,7 @@ from lxdnode.node.instances.lifecycle.overrides import MoveOverrides
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.instances.volumes import source
 from lxdnode.node.machinery.trio_util import Sliced
-from lxdnode.node.members.db import name_of
+from lxdnode.node.members.db import hosts, name_of
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.moves import volumes as move_volumes
 from lxdnode.node.moves.combined import Step
@@ -595,13 +596,31 @@ async def _move_from_offline_member(request: ApiRequest, name: str) -> Response 
     target = _resolve_target(request, view, placement.Workload.of(instance))
     if target != request.node.member:
         return forward(request, target)
+    if reason := _forbidden_targets(request, view, [instance]).get(target):
+        raise Forbidden(reason)
+    namesakes = move_volumes.namesake_ids(view, [instance], target)
     new, requestor = name or instance.name, request.caller.author
     return start_operation(
         request,
         "Moving instance",
         instance.name,
-        lambda op: instances.move_target.take_from_offline_member(instance.id, new, op.id, requestor),
+        lambda op: instances.move_target.take_from_offline_member(instance.id, new, op.id, requestor, namesakes),
     )
+
+
+def _forbidden_targets(request: ApiRequest, view: View, group: Sequence[Expanded]) -> dict[int, str]:
+    """Return an error, by member ID, for each member on which instances would use a volume the caller cannot attach."""
+    project = group[0].project
+    if attachments.may_attach(view, request.may, project):
+        return {}
+    return {
+        member.number: (
+            f'not authorized: a move to {member.name} attaches that member\'s own volume "{disk.name}", which needs '
+            f'can_edit_storage_volumes on project "{project}": choose another target, or ask an administrator'
+        )
+        for member in hosts(view)
+        for disk in move_volumes.namesakes(view, group, member.number)
+    }
 
 
 def _plan_member_move(
@@ -620,15 +639,17 @@ def _plan_member_move(
     # Clients ask for a live move by default, so only the instance's key says that a restart is not acceptable.
     if instance.config.get("cluster.evacuate") != LIVE_MIGRATE:
         live = live and own.runner.can_checkpoint(instance.type) and not needs_restart(view, instance)
+    forbidden = _forbidden_targets(request, view, group)
     obstacles = move_volumes.obstacles(view, group)
+    excluded = forbidden | obstacles
     workload = move_volumes.workload(view, instance, is_live=live)
     companions = [move_volumes.workload(view, one, is_live=False) for one in others]
     try:
         target = placement.resolve_target(
-            view, request.node, workload, request.query["target"], {request.node.member, *obstacles}, companions
+            view, request.node, workload, request.query["target"], {request.node.member, *excluded}, companions
         )
     except placement.NoMemberFits as error:
-        raise NodeError(". ".join(dict.fromkeys([str(error), *obstacles.values()]))) from None
+        raise NodeError(". ".join(dict.fromkeys([str(error), *excluded.values()]))) from None
     if target == request.node.member:
         raise Invalid(f"Instance {instance.name} is on member {request.query['target']} already")
     if target not in request.node.members.reachable():
@@ -636,6 +657,8 @@ def _plan_member_move(
     is_running = any(one.status.state != STOPPED for one in group)
     if target in obstacles:
         raise Invalid(obstacles[target])
+    if target in forbidden:
+        raise Forbidden(forbidden[target])
     if is_running and live and not own.runner.can_checkpoint(instance.type):
         raise Invalid(
             "Unable to perform container live migration. CRIU isn't installed on the source server. Install the "
@@ -649,6 +672,8 @@ def _plan_member_move(
             which = f'Instance "{one.name}"' if others else "Instance"
             raise Invalid(f"{which} has backups, which a move would delete: download and delete them first ({backups})")
     ids = [one.id for one in others]
+    namesakes = move_volumes.namesake_ids(view, group, target)
+    notice = move_volumes.announce_namesakes(view, group, target)
     cluster_group = placement.with_target({}, request.query["target"]).get(CLUSTER_GROUP, "")
 
     async def move(operation: Operation) -> None:
@@ -656,15 +681,17 @@ def _plan_member_move(
             if live:
                 operation.progress("move_progress")(announce_pause(view, instance))
             job = Job(requestor, lambda _text: None)
-            await own.evacuations.move_with_restart(job, instance.id, target, name, stateful=live, others=ids)
+            await own.evacuations.move_with_restart(
+                job, instance.id, target, name, stateful=live, others=ids, namesakes=namesakes
+            )
         else:
             send = partial(own.move_source.send, instance.id, target, name, operation.id, requestor)
-            await send(live_migration=is_running, others=ids)
+            await send(live_migration=is_running, others=ids, namesakes=namesakes)
         if changed := [one.id for one in group if one.config.get(CLUSTER_GROUP, "") != cluster_group]:
             record = partial(cluster_groups.record, ids=changed, group=cluster_group)
             await request.node.store.transact(record, requestor=requestor, request=f"move instance {name}")
         moved = sorted([name, *(one.name for one in others)])
-        operation.update(metadata={"instances": moved, "location": name_of(view, target)})
+        operation.update(metadata={"instances": moved, "location": name_of(view, target), "notice": notice})
 
     return move
 

@@ -1,9 +1,11 @@
 """Keep a client from reaching volumes, profiles and images through an instance that it controls.
 
-This compares records instead of requests, so it covers copies, imports and restores too.
+This compares records instead of requests, so it covers copies, imports and restores too. A move to another member
+changes no disk, and is committed by that member, so its request is checked with `may_attach` instead.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 
 from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.cpu_work import origin
@@ -45,14 +47,19 @@ def check_transaction(tx: Tx) -> None:
                 _check_reference(tx, id, instance)
 
 
+def may_attach(view: View, allows: Callable[[Entitlement, str], bool], project: str) -> bool:
+    """Return whether a client may attach volumes in a project. `allows` tells whether it has an entitlement in one."""
+    owner = effective_project(view, project, VOLUMES_FEATURE)
+    return allows(Entitlement.EDIT_VOLUMES, project) or allows(Entitlement.EDIT_VOLUMES, owner)
+
+
 def _check_volumes(tx: Tx, old: Instance | Profile | None, new: Instance | Profile) -> None:
-    if added := _volumes(new) - (_volumes(old) if old and old.project == new.project else set()):
-        owner = effective_project(tx.peek, new.project, VOLUMES_FEATURE)
-        if not any(_allows(tx, Entitlement.EDIT_VOLUMES, project) for project in (new.project, owner)):
-            raise Forbidden(
-                f'not authorized: attaching volume "{min(added)[1]}" needs can_edit_storage_volumes on project '
-                f'"{new.project}": ask an administrator'
-            )
+    added = _volumes(new) - (_volumes(old) if old and old.project == new.project else set())
+    if added and not may_attach(tx.peek, partial(_allows, tx), new.project):
+        raise Forbidden(
+            f'not authorized: attaching volume "{min(added)[1]}" needs can_edit_storage_volumes on project '
+            f'"{new.project}": ask an administrator'
+        )
 
 
 def _may_enable_rollback(old: Mapping[str, str], new: Mapping[str, str]) -> bool:

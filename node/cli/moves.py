@@ -27,3 +27,5 @@ def move(directory: str | None, project: str, target: str, name: str) -> None:
     with progress(f"Moving {name}"):
         result = client.request("POST", f"{url}?{urlencode({'project': project, 'target': target})}", body)
     report_change(f"Moved {', '.join(result['instances'])} to {result['location']}", project)
+    if result["notice"]:
+        click.echo(f"{result['notice']}.")

@@ -36,6 +36,7 @@ from lxdnode.node.records import lifecycle_events
 from lxdnode.node.records.instances import INSTANCES, STATUS, STOPPED, Expanded, expand
 from lxdnode.node.records.members import settings_of
 from lxdnode.node.state import Node
+from lxdnode.node.storage import disks
 from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)
@@ -105,21 +106,31 @@ class Evacuations:
         await self._run(job, "restore", is_due, groups.START_PRIORITY, self._restore_instance)
 
     async def move_with_restart(
-        self, job: Job, id: str, target: int, name: str, *, stateful: bool = False, others: Sequence[str] = ()
+        self,
+        job: Job,
+        id: str,
+        target: int,
+        name: str,
+        *,
+        stateful: bool = False,
+        others: Sequence[str] = (),
+        namesakes: Sequence[str] = (),
     ) -> None:
         """Stop an instance of this member, move it to the member `target`, and start it there under `name`.
 
         Args:
             stateful: Keep the running state of a virtual machine for which `policy.moves_saved_state` holds.
             others: IDs of the other instances of its group, which move with it.
+            namesakes: IDs of the target's own volumes that the instances may use there (see `volumes.namesakes`).
 
         Raises:
             NodeError: The move or the start failed. The instance runs here again, unless the message says otherwise.
         """
         ids = [id, *others]
         former = self._get(id).name
-        await self._relocate(job, ids, target, policy.LIVE_MIGRATE if stateful else policy.MIGRATE, name)
-        await self._start_or_return(job, ids, self._node.member, former)
+        former_volumes = self._local_volumes(ids)
+        await self._relocate(job, ids, target, policy.LIVE_MIGRATE if stateful else policy.MIGRATE, namesakes, name)
+        await self._start_or_return(job, ids, self._node.member, former_volumes, former)
 
     def interrupted_moves(self, leaving: Collection[str]) -> list[str]:
         """Return the IDs of the instances that were stopped for a move which the previous daemon process left undone.
@@ -251,9 +262,14 @@ class Evacuations:
         member = self._node.member
         view = self._node.store.view()
         if instance.record.member != member:
-            ids = [id, *(one.id for one in volumes.must_move_with(view, instance, member))]
+            group = [instance, *volumes.must_move_with(view, instance, member)]
+            ids = [one.id for one in group]
             job.moved.update(ids)
-            await self._start_or_return(job, ids, member)
+            # The interrupted run did not record which volumes it left here, so a return follows the rules of any move.
+            can_return = member not in volumes.obstacles(view, group)
+            await self._start_or_return(
+                job, ids, member, volumes.namesake_ids(view, group, member) if can_return else []
+            )
             return
         decision = plan.decide(view, self._node, instance, job.mode)
         if decision.mode == plan.FAIL:
@@ -265,13 +281,15 @@ class Evacuations:
             return
         ids = [id, *decision.others]
         job.moved.update(ids)
+        namesakes = volumes.namesake_ids(view, map(self._get, ids), decision.target)
+        former_volumes = self._local_volumes(ids)
         for one in map(self._get, ids):
             job.report(f'Migrating {_label(one)} to "{self._name(decision.target)}"')
             # An instance that is here because another member was evacuated still returns to that member.
             if db.origin_of(one) not in (other.number for other in members(view)):
                 await self._set_origin(job, one, member)
         try:
-            await self._relocate(job, ids, decision.target, decision.mode)
+            await self._relocate(job, ids, decision.target, decision.mode, namesakes)
         except cancellation.OperationCancelled:
             raise
         except NodeError:
@@ -279,7 +297,7 @@ class Evacuations:
                 raise
             await self._evacuate_instance(job, self._get(id))  # The target's own evacuation has begun meanwhile.
         else:
-            await self._start_or_return(job, ids, member)
+            await self._start_or_return(job, ids, member, former_volumes)
 
     async def _stop(self, job: Job, instance: Expanded, decision: plan.Decision) -> None:
         """Stop an instance. Raise NodeError unless that is what was asked for, because `lxc` shows only errors."""
@@ -325,13 +343,14 @@ class Evacuations:
             workload = volumes.workload(view, one, is_live=mode == policy.LIVE_MIGRATE)
             placement.resolve_target(view, self._node, workload, self._name(member))
         volumes.carried_by_all(view, group, member, needs_all=needs_all)
-        relocate = partial(self._relocate, job, ids, member, mode)
+        former_volumes = self._local_volumes(ids)
+        relocate = partial(self._relocate, job, ids, member, mode, volumes.namesake_ids(view, group, member))
         try:
             await run_until(relocate, partial(self._abort_if_cancelled, job, ids[0], source))
         except Unavailable:
             if self._get(ids[0]).record.member != member:  # Otherwise only the source's response is lost.
                 raise
-        await self._start_or_return(job, ids, source)
+        await self._start_or_return(job, ids, source, former_volumes)
 
     async def _abort_if_cancelled(self, job: Job, id: str, source: int) -> None:
         """Once a client cancels, roll back a move that the member `source` carries out. This never returns."""
@@ -342,8 +361,14 @@ class Evacuations:
             await self._transact(job, "cancel the move of an instance", lambda tx: db.abort_copy(tx, id, source))
         await trio.sleep_forever()
 
-    async def _start_or_return(self, job: Job, ids: list[str], source: int, former_name: str = "") -> None:
-        """Start instances that have been moved. If one cannot start there, move all back to `source` and start them."""
+    async def _start_or_return(
+        self, job: Job, ids: list[str], source: int, former_volumes: Sequence[str], former_name: str = ""
+    ) -> None:
+        """Start instances that have been moved. If one cannot start there, move all back to `source` and start them.
+
+        Args:
+            former_volumes: IDs of the volumes that the instances used on `source`. Some may have stayed there.
+        """
         ids = [id for id in ids if self._node.store.view().get(INSTANCES, id)] or ids
         target = self._get(ids[0]).record.member
         try:
@@ -362,18 +387,20 @@ class Evacuations:
             failure = f"{subject} does not start on {self._name(target)}: {error}"
             try:
                 with cancellation.shielded():
-                    await self._relocate(job, ids, source, policy.MIGRATE, former_name)
+                    await self._relocate(job, ids, source, policy.MIGRATE, former_volumes, former_name)
                 await self._start(job, ids)
             except (NodeError, DriverError) as second:
                 raise NodeError(f"{failure}. Returning it to {self._name(source)} failed too: {second}") from None
             raise NodeError(f"{failure}. It is running on {self._name(source)} again") from None
 
-    async def _relocate(self, job: Job, ids: list[str], target: int, mode: str, name: str = "") -> None:
+    async def _relocate(
+        self, job: Job, ids: list[str], target: int, mode: str, namesakes: Sequence[str], name: str = ""
+    ) -> None:
         id, *others = ids
         await self._check_reachable(target)
         new_name = "" if name == self._get(id).name else name
         requestor = lifecycle_events.requestor_of(job.requestor)
-        request = Relocation(self._node.member, target, mode, requestor, new_name, others)
+        request = Relocation(self._node.member, target, mode, requestor, new_name, others, list(namesakes))
         await self._on_owner(id, "relocate", request, partial(self.steps.relocate, id, request, job.requestor))
 
     async def _start(self, job: Job, ids: Sequence[str]) -> None:
@@ -431,6 +458,10 @@ class Evacuations:
 
     def _get(self, id: str) -> Expanded:
         return expand(self._node.store.view(), id)
+
+    def _local_volumes(self, ids: Sequence[str]) -> list[str]:
+        view = self._node.store.view()
+        return [disk.volume for id in ids for disk in disks.local(view, expand(view, id))]
 
     def _name(self, member: int) -> str:
         return name_of(self._node.store.view(), member)

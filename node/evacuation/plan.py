@@ -47,7 +47,8 @@ class PlannedInstance(msgspec.Struct):
             that stays, and `fail` for one that should move but cannot.
         target: The member that it moves to, or "".
         volumes: The custom volumes that move with it, as POOL/NAME.
-        reason: Why it does not move, moves with others, does not move live or is paused for long, or "".
+        reason: Why it does not move, moves with others, does not move live or is paused for long, or "". It also
+            names the target's own volumes that the instance uses after the move.
     """
 
     name: str
@@ -163,6 +164,8 @@ async def preview(view: View, node: Node, member: int, override: str) -> list[Pl
             located = (volumes_db.locate(view, group[-1].id) for group in carried)
             row.volumes = sorted(f"{pool}/{volume.name}" for pool, volume in located)
             row.target = name_of(view, decision.target)
+            notice = volumes.announce_namesakes(view, [instance], decision.target)
+            row.reason = ". ".join(filter(None, (row.reason, notice)))
             if decision.mode == policy.AUTO or state == STOPPED:  # Only the attempt shows whether CRIU works.
                 row.action = policy.MIGRATE
         elif decision.mode != FAIL and state == STOPPED:

@@ -36,6 +36,7 @@ class Relocation(msgspec.Struct):
         requestor: The client that asked for the evacuation or restore, for the lifecycle events.
         name: The instance's name after the move, or "" to keep it.
         others: IDs of the other instances of its group, which move with it. The mode must then be `migrate`.
+        namesakes: IDs of the target's own volumes that the instances may use there (see `moves.volumes.namesakes`).
     """
 
     member: int
@@ -44,6 +45,7 @@ class Relocation(msgspec.Struct):
     requestor: dict[str, str] = {}
     name: str = ""
     others: list[str] = []
+    namesakes: list[str] = []
 
 
 class Resumption(msgspec.Struct):
@@ -149,7 +151,15 @@ class EvacuationSteps:
             elif running and request.mode == policy.LIVE_MIGRATE:
                 await self._prepare_live_move(instance, running[0], request, requestor)
         name = request.name or instance.name
-        send = partial(self._moves.send, id, request.target, name, requestor=requestor, others=request.others)
+        send = partial(
+            self._moves.send,
+            id,
+            request.target,
+            name,
+            requestor=requestor,
+            others=request.others,
+            namesakes=request.namesakes,
+        )
         if request.mode == policy.LIVE_MIGRATE:
             if self._runner.live(id):
                 self._runner.require_checkpoints(instance.type, "Unable to perform container live migration.")

@@ -158,18 +158,21 @@ def check_target(tx: Tx, id: str, target: int) -> None:
         raise NodeError(f"Target member {member_db.name_of(tx, target)} has been evacuated. Choose another target")
 
 
-def carry_volumes(tx: Tx, id: str, target: int, received: volumes.Carried, group: Collection[str] = ()) -> None:
+def carry_volumes(
+    tx: Tx, id: str, target: int, received: volumes.Carried, group: Collection[str], namesakes: Collection[str]
+) -> None:
     """Assign a moving instance's custom volumes to the member that has received them. `complete` must follow.
 
     Args:
         group: IDs of all instances of the move, which the transaction must complete.
+        namesakes: IDs of the target's volumes that the move was planned to attach.
 
     Raises:
         NodeError: The instance needs other volumes by now, or they can no longer move.
     """
     instance = expand(tx, id)
     # Not read through the transaction, which would conflict with every change of any instance.
-    if volumes.carried(tx.peek, instance, target, group=group) != received:
+    if volumes.carried(tx.peek, instance, target, group=group, planned=namesakes) != received:
         raise VolumesChanged(instance.name)
     for *_snapshots, volume in received:
         volumes_db.change_member(tx, tx.get_by_name(POOLS, volume.pool)[0], volume.id, target)

@@ -98,6 +98,7 @@ class MoveSource:
         live_migration: bool = False,
         stop: StopCallback | None = None,
         others: Sequence[str] = (),
+        namesakes: Sequence[str] = (),
     ) -> None:
         """Move an instance and its local custom volumes to another member, optionally renaming it.
 
@@ -106,10 +107,11 @@ class MoveSource:
             stop: Stops the running instances after most of their data has been copied. With `live_migration`, it is
                 called only if the instance cannot be checkpointed. The caller starts them again, also after a failure.
             others: IDs of the other instances of its group. All move in one commit, and none of them live.
+            namesakes: IDs of the target's own volumes that the instances may use there (see `volumes.namesakes`).
         """
         await self._node.wait_until_ready()
         ids = [id, *others]
-        locked = _volume_ids(self._carried(ids, target))
+        locked = _volume_ids(self._carried(ids, target, namesakes))
         async with self._instances.exclusive(id, Action.MOVE, locked, others):
             for one in ids:
                 check_no_pending_shift(self._node.local_state, one)
@@ -129,7 +131,7 @@ class MoveSource:
                 raise NodeError(move_db.RUNNING_ERROR)
             if live and method.has_checkpoint:
                 self._instances.runner.checkpoints(live.type)  # Raises if its driver has none.
-            carried = await self._prepare_volumes(ids, target, locked, is_live=method.has_checkpoint)
+            carried = await self._prepare_volumes(ids, target, locked, namesakes, is_live=method.has_checkpoint)
             handovers = {
                 one: HandoverRequest(
                     self._node.member,
@@ -139,6 +141,7 @@ class MoveSource:
                     requestor=lifecycle_events.requestor_of(requestor),
                     restarts=live is not None and stop is not None,
                     volumes=carried[one],
+                    namesakes=list(namesakes),
                     group=ids,
                 )
                 for one in ids
@@ -155,19 +158,19 @@ class MoveSource:
             else:
                 await self._send_stopped(move)
 
-    def _carried(self, ids: list[str], target: int) -> dict[str, volumes.Carried]:
+    def _carried(self, ids: list[str], target: int, namesakes: Sequence[str]) -> dict[str, volumes.Carried]:
         view = self._node.store.view()
-        return {id: volumes.carried(view, expand(view, id), target, group=ids) for id in ids}
+        return {id: volumes.carried(view, expand(view, id), target, group=ids, planned=namesakes) for id in ids}
 
     async def _prepare_volumes(
-        self, ids: list[str], target: int, locked: list[str], *, is_live: bool
+        self, ids: list[str], target: int, locked: list[str], namesakes: Sequence[str], *, is_live: bool
     ) -> dict[str, volumes.Carried]:
         """List the custom volumes that move with each instance. Their snapshots cannot change, as they are locked."""
         if locked and is_live:
             raise NodeError(volumes.LIVE_ERROR)
         for volume in locked:
             await self._storage.volumes.snapshots.delete_incomplete(volume)
-        carried = self._carried(ids, target)
+        carried = self._carried(ids, target, namesakes)
         if _volume_ids(carried) != locked:
             raise move_db.VolumesChanged(get_instance(self._node, ids[0]).name)
         return carried

@@ -29,7 +29,7 @@ from lxdnode.node.members.peers import Peers
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.moves import live_sync
 from lxdnode.node.moves.recovery import MoveRecovery, get_instance, transact
-from lxdnode.node.moves.volumes import Carried
+from lxdnode.node.moves.volumes import Carried, check_namesakes
 from lxdnode.node.records.failover import VolumeRef
 from lxdnode.node.records.instances import Expanded, expand
 from lxdnode.node.records.projects import qualify
@@ -59,6 +59,7 @@ class HandoverRequest(msgspec.Struct):
         incremental: Fetch snapshots with rsync. Otherwise each is sent in full with tar.
         volumes: The custom volumes that move along.
         replicated: IDs of the volumes that the target gets as replicas, which may include the root volume.
+        namesakes: IDs of the target's own volumes that the instance may use afterwards (see `volumes.namesakes`).
         replica_taken_at: That of the replica that belongs to this pass.
         machine: The virtual machine of a live move. Its pre-copy pass is the only one with files.
         mirrored: The volumes whose disks that machine sends itself (see `live_machine.mirrored_volumes`).
@@ -77,6 +78,7 @@ class HandoverRequest(msgspec.Struct):
     incremental: bool = False
     volumes: Carried = []
     replicated: list[str] = []
+    namesakes: list[str] = []
     replica_taken_at: float = 0.0
     machine: MachineDescription | None = None
     mirrored: dict[str, int] = {}
@@ -106,14 +108,17 @@ class MoveTarget:
         self._root_volumes = instances.root_volumes
         self._recovery = recovery
 
-    async def take_from_offline_member(self, id: str, name: str, operation: str, requestor: str) -> None:
-        """Take over an instance on a shared pool from a member that is offline.
+    async def take_from_offline_member(
+        self, id: str, name: str, operation: str, requestor: str, namesakes: list[str]
+    ) -> None:
+        """Take over an instance on a shared pool from a member that is offline. See `HandoverRequest` for `namesakes`.
 
         Raises:
             DriverError: The other host still has the volumes in use.
         """
         await self._node.wait_until_ready()
-        handover = HandoverRequest(get_instance(self._node, id).member, get_instance(self._node, id).name, operation)
+        instance = get_instance(self._node, id)
+        handover = HandoverRequest(instance.member, instance.name, operation, namesakes=namesakes)
         begin = partial(move_db.begin, id=id, name=name, operation=operation, is_abandoned=True)
         self._node.store.dry_run(begin)
         async with self._shared_move_intent(id, "take", handover):
@@ -416,8 +421,10 @@ class MoveTarget:
     def _complete(self, tx: Tx, id: str, request: HandoverRequest) -> None:
         host = self._instances.host
         move_db.check_target(tx, id, host.member)
+        # `peek` lacks the volumes that this transaction has already moved here for other instances of the group.
+        check_namesakes(tx.peek, expand(tx, id), host.member, request.namesakes)
         if request.volumes or len(request.group) > 1:
-            move_db.carry_volumes(tx, id, host.member, request.volumes, request.group)
+            move_db.carry_volumes(tx, id, host.member, request.volumes, request.group, request.namesakes)
         move_db.complete(tx, id, request.name, request.operation, host, live=request.live)
         exchange_roles = partial(self._recovery.replicator.exchange_roles, tx, source=request.member)
         without_replica = [volume for volume in request.replicated if not exchange_roles(volume)]

@@ -1,6 +1,6 @@
 """Decide which custom volumes move together with an instance (doc/backups-and-moves.md, "Attached volumes")."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 
 from lxdnode.drivers.storage.base import Kind
@@ -31,8 +31,52 @@ def workload(view: View, instance: Expanded, *, is_live: bool) -> placement.Work
     return replace(placement.Workload.of(instance), devices=devices, needs=instance.status.needs if is_live else ())
 
 
+def namesakes(view: View, group: Iterable[Expanded], target: int) -> list[disks.Disk]:
+    """Return the disks through which a move would connect instances to volumes that the member `target` already has.
+
+    The disks are resolved on that member. Until the move, each refers to another volume of the same name, or to none.
+    """
+    return [
+        replace(disk, volume=disk.namesakes[target], member=target)
+        for instance in group
+        for disk in disks.of_instance(view, instance)
+        if not disk.is_shared and disk.member != target and target in disk.namesakes
+    ]
+
+
+def namesake_ids(view: View, group: Iterable[Expanded], target: int) -> list[str]:
+    """Return the sorted IDs of the volumes of `namesakes`. A move is planned with these, and may attach no others."""
+    return sorted({disk.volume for disk in namesakes(view, group, target)})
+
+
+def announce_namesakes(view: View, group: Iterable[Expanded], target: int) -> str:
+    """Return a sentence that names the volumes of `namesakes`, or "" if there are none."""
+    names = ", ".join(sorted({f"{disk.pool}/{disk.name}" for disk in namesakes(view, group, target)}))
+    member = name_of(view, target)
+    return names and f"On {member}, the instance uses that member's own {names}, which may contain different data"
+
+
+def check_namesakes(view: View, instance: Expanded, target: int, planned: Collection[str]) -> None:
+    """Raise Invalid if a move would connect an instance to a volume whose ID is not among the `planned` ones.
+
+    The client's permission was checked for the planned volumes. Another volume may have been created or renamed since.
+    """
+    for disk in namesakes(view, [instance], target):
+        if disk.volume not in planned:
+            raise Invalid(
+                f'Cannot move instance "{instance.name}": it would use the volume "{disk.name}" of pool "{disk.pool}" '
+                f"on {name_of(view, target)}, which was not planned when the move began. Retry the move"
+            )
+
+
 def carried(
-    view: View, instance: Expanded, target: int, *, needs_all: bool = False, group: Collection[str] = ()
+    view: View,
+    instance: Expanded,
+    target: int,
+    *,
+    needs_all: bool = False,
+    group: Collection[str] = (),
+    planned: Collection[str] = (),
 ) -> Carried:
     """Return the volumes that move with an instance to the member `target`.
 
@@ -41,9 +85,10 @@ def carried(
 
     Args:
         group: IDs of all instances of the move. A volume that they share is in the result for the lowest ID.
+        planned: IDs of volumes on the target that the instance is already known to use instead of its present ones.
 
     Raises:
-        Invalid: A volume can neither move nor stay.
+        Invalid: A volume can neither move nor stay, or the volume of the target does not suit the disk.
     """
     needs_all = needs_all or len(group) > 1 or failover_policy.is_requested(view, instance.record)
     found = {}
@@ -53,7 +98,8 @@ def carried(
         label = f'volume "{volume.name}" of pool "{pool}"'
         others = disks.other_users(view, instance, id)
         if target in disk.namesakes:
-            if needs_all or (disk.device in instance.record.devices and not others):
+            is_needed = needs_all or (disk.device in instance.record.devices and not others)
+            if is_needed and disk.namesakes[target] not in planned:
                 raise Invalid(f"{name_of(view, target)} has its own {label}. Rename or delete one of the two")
             continue
         if staying := [user for user in others if user.id not in group]:
@@ -63,7 +109,19 @@ def carried(
             snapshots = snapshots_db.list_snapshots(view, id)
             parts = [VolumeRef(one, pool, Kind.CUSTOM_SNAPSHOT, one) for one in snapshots]
             found[id] = [*parts, VolumeRef(id, pool, Kind.CUSTOM, to_driver_volume(volume).name)]
+    _check_namesakes_attachable(view, instance, target)
     return [found[id] for id in sorted(found)]
+
+
+def _check_namesakes_attachable(view: View, instance: Expanded, target: int) -> None:
+    for disk in namesakes(view, [instance], target):
+        try:
+            volumes_db.check_attachable(volumes_db.locate(view, disk.volume)[1], instance.devices[disk.device])
+        except Invalid as error:
+            raise Invalid(
+                f'{name_of(view, target)} has its own volume "{disk.name}" of pool "{disk.pool}", which does not suit '
+                f'the disk "{disk.device}". Rename that volume, or choose another target. {error}'
+            ) from None
 
 
 def _explain_sharing(view: View, instance: Expanded, staying: list[Expanded], target: int) -> str:

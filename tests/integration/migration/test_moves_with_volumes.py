@@ -468,6 +468,70 @@ def test_volume_of_a_profile_stays_only_if_the_target_has_its_own(api: Daemon) -
         assert {one["description"]: one["location"] for one in volumes} == {"m1": "m1", "m2": member}
 
 
+def share_cache(api: Daemon) -> BootLog:
+    """Return the guest `web`, which shares the volume plain/cache with `php` on m1."""
+    guest = BootLog(api, "web", "bb", [])
+    api.post(f"{PLAIN}?target=m1", {"name": "cache"})
+    api.lxc("init", "--empty", "php", "--target", "m1")
+    for name in ("web", "php"):
+        api.lxc("config", "device", "add", name, "cache", "disk", "pool=plain", "source=cache", "path=/cache")
+    return guest
+
+
+def test_move_to_another_volume_of_the_same_name_needs_the_permission_to_attach(
+    cluster: Cluster, api: Daemon, tmp_path: Path
+) -> None:
+    guest = share_cache(api)
+    api.post(f"{PLAIN}?target=m2", {"name": "cache"})
+    (cluster[2].mounted / "storage-pools/plain/custom/default_cache/secret").touch()
+    editor = Client.generate(tmp_path / "editor").trust(cluster.members, [])
+    api.command("auth", "group", "create", "editors")
+    for entitlement in ("can_view", "can_edit"):
+        api.command("auth", "group", "allow", "editors", entitlement, "--project", "default", "--instance", "web")
+    api.command("auth", "group", "add", "editors", "editor")
+    refusal = 'a move to m2 attaches that member.s own volume "cache", which needs can_edit_storage_volumes'
+    for target, options in (("m2", {}), ("@default", {}), ("m2", {"config": {"user.note": "combined"}})):
+        with pytest.raises(ApiError, match=refusal):
+            editor.call(api, "POST", f"{guest.url}?target={target}", MOVE | options)
+
+    api.post(f"{PLAIN}?target=m3", {"name": "cache", "content_type": "block", "config": {"size": "1MiB"}})
+    with pytest.raises(ApiError, match='m3 has its own volume "cache" of pool "plain", which does not suit the disk'):
+        api.post(f"{guest.url}?target=m3", MOVE)
+    notice = "On m2, the instance uses that member's own plain/cache"
+    assert all(notice in row["reason"] for row in api.get(f"{M1}/evacuation?mode=migrate")["instances"])
+
+    api.command("auth", "group", "allow", "editors", "can_edit_storage_volumes", "--project", "default")
+    assert notice in editor.call(api, "POST", f"{guest.url}?target=m2", MOVE)["metadata"]["notice"]
+    assert (guest.check(), guest.run("ls /cache")) == ("m2", "secret\n")
+    api.delete(editor.url)
+    api.delete("/1.0/auth/groups/editors")
+
+
+@pytest.mark.release
+def test_volume_that_gets_the_name_during_a_move_is_not_attached(cluster: Cluster, api: Daemon) -> None:
+    guest = share_cache(api)
+    for name in ("cache", "payroll"):
+        api.post(f"{PLAIN}?target=m2", {"name": name})
+    with at(cluster[2], "commit") as flag:
+        move = start_operation(api, f"{guest.url}?target=m2", MOVE)
+        within(60, "the move is about to commit", flag.read_text)
+        api.delete(f"{PLAIN}/cache?target=m2")
+        api.post(f"{PLAIN}/payroll?target=m2", {"name": "cache"})
+    assert "which was not planned when the move began" in result_of(api, move)["err"]
+    assert guest.check() == "m1"
+
+
+@pytest.mark.release
+def test_instance_returns_to_its_volume_if_it_does_not_start_with_that_of_the_target(api: Daemon) -> None:
+    guest = share_cache(api)
+    guest.run("touch /cache/kept")
+    api.post(f"{PLAIN}?target=m2", {"name": "cache"})
+    api.patch(guest.url, {"config": {"raw.lxc": "lxc.hook.pre-start=echo $LXC_CONFIG_FILE | grep -q /m1/ #"}})
+    with pytest.raises(ApiError, match="It does not start on m2.*running on m1 again"):
+        api.post(f"{guest.url}?target=m2", MOVE)
+    assert (guest.check(), guest.run("ls /cache")) == ("m1", "kept\n")
+
+
 @pytest.mark.extension("clustering_evacuation_mode")
 @pytest.mark.extension("clustering_evacuation_stop_options")
 @pytest.mark.extension("clustering_restore_skip_mode")

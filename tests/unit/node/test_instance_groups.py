@@ -58,6 +58,26 @@ def test_cache_that_the_target_has_too_ties_nothing() -> None:
         volumes.carried(cluster.view, cluster["a"], 2, group=["a", "b"])
 
 
+@pytest.mark.parametrize("is_on_source", [True, False])
+def test_move_attaches_only_the_planned_volume_of_the_target(is_on_source: bool) -> None:
+    cluster = Database({"a": "x", "b": "x"})
+    if not is_on_source:
+        cluster.commit(lambda tx: tx.delete(VOLUMES, "x", "pool"))
+    cluster.commit(lambda tx: tx.put(VOLUMES, "theirs", Volume(name="x", member=2), "pool"))
+    planned = {target: volumes.namesake_ids(cluster.view, [cluster["a"]], target) for target in (1, 2, 3)}
+    assert planned == {1: [], 2: ["theirs"], 3: []}
+    volumes.check_namesakes(cluster.view, cluster["a"], 2, ["theirs"])
+    for earlier_plan in ([], ["replaced"]):
+        with pytest.raises(Invalid, match='volume "x" of pool "pool" on m2, which was not planned'):
+            volumes.check_namesakes(cluster.view, cluster["a"], 2, earlier_plan)
+
+
+def test_volume_of_the_target_must_suit_the_disk() -> None:
+    cluster = Database({"a": "x", "b": "x"})
+    cluster.commit(lambda tx: tx.put(VOLUMES, "theirs", Volume(name="x", member=2, content_type="block"), "pool"))
+    assert 'which does not suit the disk "x"' in volumes.obstacles(cluster.view, [cluster["a"]])[2]
+
+
 @pytest.mark.parametrize(
     ("protected", "name", "fields", "error"),
     [

@@ -1,6 +1,5 @@
-about: An instance moves to a member where its disk's name belongs to a block volume. It can neither start there nor
-  return.
-fails_with: wrong power state
+about: An instance is to move to a member where its disk's name belongs to a block volume. The move is refused, and the
+  instance keeps running.
 timing: 1
 steps:
 - - {event: request, kind: launch, choices: [false, true, m1, false, true, wi0, 1], through: m1}
