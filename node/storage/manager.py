@@ -89,7 +89,12 @@ class Storage(Pools):
 
     def reconcilers(self) -> list[Reconciler]:
         """Return the reconcilers for pools and volumes."""
-        return [*super().reconcilers(), self.volumes.reconciler(), self._image_volumes.reconciler()]
+        return [
+            *super().reconcilers(),
+            self.volumes.reconciler(),
+            self.shared.reconciler(),
+            self._image_volumes.reconciler(),
+        ]
 
     def custom_volumes(self, view: View, number: int) -> list[str]:
         """Return the sorted names of a member's custom volumes."""

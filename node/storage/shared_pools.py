@@ -20,10 +20,11 @@ from lxdnode.drivers.storage.base import Driver, Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
 from lxdnode.drivers.storage.registry import find
-from lxdnode.node.errors import NodeError
+from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.machinery.locks import Action
 from lxdnode.node.members.db import is_clustered
-from lxdnode.node.records.storage import KIND, NOUN, POOLS, RECOVER, Pool, to_driver_volume
+from lxdnode.node.reconcile.loop import Reconciler
+from lxdnode.node.records.storage import KIND, NOUN, POOLS, RECOVER, VOLUMES, Pool, to_driver_volume
 from lxdnode.node.state import Node
 from lxdnode.node.storage import disks, pools_db, recovery_files, volumes_db
 from lxdnode.node.storage.pools import Pools
@@ -151,6 +152,59 @@ class SharedPools:
             async with self._pools.mount_lock(pool.name), trio.open_nursery() as nursery:
                 for volume in volumes_db.member_volumes(self._node.store.view(), pool.name, self._node.member):
                     nursery.start_soon(_make_ready, driver, volume, limiter)
+
+    def reconciler(self) -> Reconciler:
+        """Return a reconciler that releases the shared custom volumes which other members have taken over.
+
+        A former owner was not asked to release them if it was offline. It may even have activated them again, because
+        a host that boots without quorum activates the volumes that its stale database assigns to it.
+        """
+        return Reconciler("release", VOLUMES.name, self._foreign_volumes, self._release_taken_over, self._is_foreign)
+
+    def _foreign_volumes(self) -> list[str]:
+        view = self._node.store.view()
+        ids = (id for pool_id, _pool in view.all(POOLS) for id, _volume in view.all(VOLUMES, pool_id))
+        return [id for id in ids if self._is_foreign(id)]
+
+    def _is_foreign(self, id: str) -> bool:
+        """Return whether the volume with an ID is a custom volume of another member in a shared pool."""
+        try:
+            pool, volume = volumes_db.locate(self._node.store.view(), id)
+        except NotFound:
+            return False
+        return volume.kind == "custom" and volume.member != self._node.member and self.is_shared(pool)
+
+    def _is_left_active(self, id: str) -> bool:
+        """Return whether the volume with an ID belongs to another member, but has a mount point on this host."""
+        if not self._is_foreign(id):
+            return False
+        view = self._node.store.view()
+        pool, volume = volumes_db.locate(view, id)
+        try:
+            return self._pools.driver_of(view.get_by_name(POOLS, pool)[1]).path(to_driver_volume(volume)).exists()
+        except OSError:  # The file system has failed, because the new owner has cut this host off.
+            return True
+
+    async def _release_taken_over(self, id: str) -> None:
+        """Release a custom volume that is active on this host although it belongs to another member.
+
+        Raises:
+            Unavailable: There is no quorum to confirm the owner.
+            DriverError: The volume is still in use, as by an instance that is about to be stopped.
+        """
+        if not self._is_foreign(id):
+            return
+        pool = volumes_db.locate(self._node.store.view(), id)[0]
+        async with self._pools.mount_lock(pool):  # `activate_volumes` may be working from an older database.
+            if not self._is_left_active(id):
+                return
+        async with self._node.locks.hold(id, Action.MOVE):  # `_acquire` activates a volume before it owns it.
+            await self._node.store.confirm()
+            if self._is_left_active(id):
+                view = self._node.store.view()
+                # The volume goes last: its mount point shows that there is work left.
+                for part in reversed(volumes_db.with_snapshots(view, id, volumes_db.locate(view, id)[1])):
+                    await self._pools.driver(pool).release(part)
 
     async def acquire_custom_volumes(self, project: str, devices: Mapping[str, Mapping[str, str]]) -> None:
         """Take over the shared custom volumes that disk devices in a project refer to.

@@ -8,11 +8,13 @@ import shutil
 import signal
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
+from lxdnode.drivers.storage.base import FILES
 from lxdnode.drivers.storage.ceph.cli import COMMAND_TIMEOUT
 from tests.harness import failover, pool_recovery
 from tests.harness.ceph import Ceph
@@ -400,6 +402,51 @@ def test_failover_blocklists_the_old_host_and_keeps_synced_writes(pool: CephClus
     assert pool.one.request("GET", f"{C1}/files?path=/data/note")[2] == b"back"
     pool.one.lxc("delete", "--force", "c1", timeout=300)
     pool.one.delete(f"{POOLS}/shared/volumes/custom/data")
+
+
+def test_former_owner_releases_the_custom_volume_that_it_mounts_after_a_power_cut(pool: CephCluster) -> None:
+    """The old host boots first, and its database does not have the failover."""
+    others = pool.members.members[1:]
+    failover.wait_for_voters(pool.members)
+    pool.one.post(f"{POOLS}/shared/volumes/custom", {"name": "data", "config": {"size": "64MiB"}})
+    create(pool.one, "shared", "c1", pool.fingerprint)
+    disk = {"type": "disk", "pool": "shared", "source": "data", "path": "/data"}
+    pool.one.patch(C1, {"devices": pool.one.get(C1)["devices"] | {"data": disk}})
+    pool.one.patch(C1, {"config": {"cluster.failover": "true"}})
+    pool.one.patch("/1.0", {"config": {"cluster.healing_boot_grace": "0"}})
+    failover.set_threshold(pool.one, 20)
+    start(pool.one)
+    failover.wait_protected(pool.two, "c1")
+    power_off(pool.one)
+    within(300, "c1 has failed over", lambda: pool.two.get(C1)["location"] != pool.one.name)
+    within(300, "c1 runs again", lambda: pool.two.get(C1)["status"] == "Running")
+    failover.set_threshold(pool.two, failover.PATIENT)
+    pool.two.post(f"{C1}/exec", {"command": ["sh", "-c", "echo -n kept > /data/note; sync"]})
+    power_off(*others)
+
+    mount_point = pool.one.start().mounted / "storage-pools/shared/custom/default_data"
+    within(120, "the old host mounts the volume", mount_point.is_mount)
+    for member in others:
+        member.start()
+    within(60, "the old host releases the volume", lambda: not mount_point.exists())
+    read_note = partial(pool.two.lxc, "exec", "-T", "c1", "--", "cat", "/data/note")
+    within(300, "c1 runs after the power cut", lambda: any(map(running_on, others)))
+    assert within(60, "c1 reads its volume", read_note).stdout == b"kept"
+    failover.set_threshold(pool.two, 0)
+    pool.two.lxc("delete", "--force", "c1", timeout=300)
+    pool.two.delete(f"{POOLS}/shared/volumes/custom/data")
+
+
+def power_off(*members: Daemon) -> None:
+    """Cut the power of hosts. They share one kernel, so their RBD devices are unmapped here. The locks remain."""
+    for member in members:
+        member.kill()
+    for member in members:
+        failover.power_off(member)
+        for link in list(member.directory.glob(f"{FILES}/shared.devices/*")):
+            number = link.readlink().name.removeprefix("rbd")
+            within(60, "the device is unmapped", partial(Path("/sys/bus/rbd/remove_single_major").write_text, number))
+            link.unlink()
 
 
 def test_instance_fails_over_when_its_host_dies_between_the_renames_of_a_restore(

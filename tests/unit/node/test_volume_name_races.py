@@ -91,6 +91,7 @@ class SharedPoolCluster:
         node.watermark = WatermarkWriter(directory, node.store)
         node.locks, node.deletion_retries, node.wait_until_ready = Locks(), DeletionRetries(), trio.lowlevel.checkpoint
         pools: Any = SimpleNamespace(driver=lambda name: driver, mount_lock=lambda name: nullcontext())
+        pools.driver_of = lambda pool: driver
         pools.disk_limit = lambda name, project: DiskLimit(node.store.view(), project, driver)
         return Volumes(node, pools)
 
@@ -313,6 +314,31 @@ async def test_moving_or_moved_volume_is_not_handed_to_another_member(
     async with node.locks.hold(id, Action.MOVE_TO_POOL):
         with pytest.raises(NodeError, match="is being moved"):
             await SharedPools(node, place.one._pools).release_custom_volume(id)
+
+
+async def test_former_owner_releases_only_the_volume_that_was_taken_over(place: SharedPoolCluster) -> None:
+    node = place.one._node
+    taken = await place.make(place.one, "taken")
+    kept = await place.make(place.one, "kept")
+    await node.store.transact(lambda tx: volumes_db.change_member(tx, "id", taken, 2), requestor="test", request="take")
+    reconciler = SharedPools(node, place.one._pools).reconciler()
+    assert (list(reconciler.ids()), reconciler.concerns(kept)) == ([taken], False)
+    for id in (taken, kept):
+        await reconciler.reconcile(id)
+    assert [path.name for path in (place.one._pools.driver("p").mount_point / "custom").iterdir()] == ["default_kept"]
+    assert set(place.images) == {"default_taken", "default_kept"}
+
+
+async def test_former_owner_keeps_a_volume_that_it_is_taking_back(place: SharedPoolCluster) -> None:
+    node = place.one._node
+    id = await place.make(place.one, "a")
+    await node.store.transact(lambda tx: volumes_db.change_member(tx, "id", id, 2), requestor="test", request="take")
+    async with trio.open_nursery() as nursery, node.locks.hold(id, Action.MOVE):
+        nursery.start_soon(SharedPools(node, place.one._pools).reconciler().reconcile, id)
+        await node.store.transact(
+            lambda tx: volumes_db.change_member(tx, "id", id, 1), requestor="test", request="take"
+        )
+    assert place.one._pools.driver("p").path(HostVolume(Kind.CUSTOM, "default_a")).exists()
 
 
 async def test_move_is_refused_if_its_volume_was_renamed_while_it_waited(place: SharedPoolCluster) -> None:
