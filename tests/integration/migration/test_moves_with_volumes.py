@@ -15,6 +15,7 @@ from tests.harness import failover
 from tests.harness.crash.paused_steps import at
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.images import start_operation
+from tests.harness.namespaces import run
 from tests.harness.programs import faults, patched_daemon
 from tests.harness.restricted import Client
 from tests.harness.servers import PREFIX
@@ -29,6 +30,11 @@ M1 = "/1.0/cluster/members/m1"
 PLAIN = "/1.0/storage-pools/plain/volumes/custom"
 PROTECTED = {"cluster.failover": "true", "cluster.failover.interval": "3600"}
 MOVE = {"migration": True}
+INIT_THAT_IGNORES_SHUTDOWN = b"""#!/bin/sh
+trap ': >/stopping' PWR
+: >/booted
+while :; do sleep 3600 & wait $!; done
+"""
 
 
 @pytest.fixture(scope="module")
@@ -268,6 +274,30 @@ def test_move_starts_from_the_replica_and_reverses_it(cluster: Cluster, api: Dae
     api.put(guest.volumes[0], {"restore": "full"})
     api.lxc("start", guest.name)
     assert guest.run("md5sum /default/large") == digest
+
+
+def test_replication_continues_after_a_clone_of_a_file_that_lost_its_nocow_flag(api: Daemon) -> None:
+    """A transfer drops `chattr +C`, and btrfs cannot clone between files with and without that flag."""
+    guest = BootLog(api, "nocow", "bb", ["default"], PROTECTED | {"cluster.failover.standby": "m2"})
+
+    def volume() -> str:
+        return f"/proc/{api.get(f'{guest.url}/state')['pid']}/root/default"
+
+    guest.run("mkdir /default/live")
+    run("chattr", "+C", f"{volume()}/live")
+    guest.run("head -c 4194304 /dev/urandom >/default/live/orders; sync")
+    digest = guest.run("md5sum </default/live/orders")
+    failover.wait_protected(api, guest.name)
+    api.post(f"{guest.url}/replica", None)
+    api.lxc("move", guest.name, "--target", "m2")
+    assert (guest.check(), failover.wait_protected(api, guest.name)["standby"]) == ("m2", "m1")
+    api.post(f"{guest.url}/replica", None)
+
+    guest.run("touch /default/saved")
+    run("cp", "--reflink=always", f"{volume()}/live/orders", f"{volume()}/saved")
+    within(30, "the clone is replicated", lambda: api.post(f"{guest.url}/replica", None) or True)
+    api.lxc("move", guest.name, "--target", "m1")
+    assert (guest.check(), guest.run("md5sum </default/saved")) == ("m1", digest)
 
 
 @pytest.mark.parametrize(
@@ -687,3 +717,30 @@ def test_group_stays_protected_when_its_oldest_instance_is_deleted(api: Daemon) 
     assert failover.wait_protected(api, "back")["group"] == []
     api.post("/1.0/instances/back/failover", {})
     assert (api.get(group.volume)["location"], group.read("back", "/shared/note")) == ("m2", "kept")
+
+
+@pytest.mark.own_cluster
+def test_target_keeps_the_received_files_when_the_dead_source_is_removed(cluster: Cluster) -> None:
+    """The source dies between the passes of a move, so the target has the only copy."""
+    source, target, api = cluster.members
+    url = "/1.0/instances/shop"
+    files = source.mounted / "storage-pools/plain/containers/shop/rootfs"
+    api.lxc("init", "bb", "shop", "--storage", "plain", "--target", "m1", "--config", "boot.host_shutdown_timeout=600")
+    api.call("POST", f"{url}/files?path=/sbin/init", INIT_THAT_IGNORES_SHUTDOWN, {"X-LXD-mode": "0755"})
+    api.lxc("start", "shop")
+    within(30, "the guest has booted", (files / "booted").exists)
+    api.lxc("exec", "-T", "shop", "--", "sh", "-c", "echo 4711 >/orders")
+    start_operation(source, f"{url}?target=m2", MOVE | {"live": False})
+    within(60, "the files are sent, and the guest is asked to shut down", (files / "stopping").exists)
+    failover.power_off(source)
+    within(60, "m1 is offline", lambda: api.get(M1)["status"] == "Offline")
+    api.command("cluster", "remove", "--force", "--yes", "m1")
+
+    def is_orphan() -> bool:
+        return b"plain/containers/shop" in target.command("adopt", "--dry-run").stdout
+
+    within(30, "the target lists the files as an orphaned volume", is_orphan)
+    within(30, "the volume is adopted", lambda: target.command("adopt", "--yes"))
+    api.lxc("start", "shop")
+    assert api.get(url)["location"] == "m2"
+    assert api.lxc("exec", "-T", "shop", "--", "cat", "/orders").stdout == b"4711\n"
