@@ -101,7 +101,7 @@ class InstanceManager:
         health = HealthMonitor(node, self.runner)
         self.runner.on_configured = health.follow
         self.updater = Updater(
-            node, storage, downloads, self.lifecycle, self.reports, self.snapshots, self.refreshes, health
+            node, storage, downloads, self.lifecycle, self.boot, self.reports, self.snapshots, self.refreshes, health
         )
         self.update_scheduler = UpdateScheduler(node, self.updater)
 

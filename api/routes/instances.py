@@ -655,6 +655,8 @@ def _plan_member_move(
     if target not in request.node.members.reachable():
         raise Invalid(with_remedy("Target node is offline", "Start that cluster member, or choose another target"))
     is_running = any(one.status.state != STOPPED for one in group)
+    # An instance that waits for its start on this member must be started on the target instead.
+    is_waiting = not is_running and any(own.boot.runs_or_will_run(one.id) for one in group)
     if target in obstacles:
         raise Invalid(obstacles[target])
     if target in forbidden:
@@ -677,12 +679,13 @@ def _plan_member_move(
     cluster_group = placement.with_target({}, request.query["target"]).get(CLUSTER_GROUP, "")
 
     async def move(operation: Operation) -> None:
-        if is_running and (not live or moves_saved_state(view, instance)):
-            if live:
+        if is_waiting or (is_running and (not live or moves_saved_state(view, instance))):
+            stateful = live and is_running
+            if stateful:
                 operation.progress("move_progress")(announce_pause(view, instance))
             job = Job(requestor, lambda _text: None)
             await own.evacuations.move_with_restart(
-                job, instance.id, target, name, stateful=live, others=ids, namesakes=namesakes
+                job, instance.id, target, name, stateful=stateful, others=ids, namesakes=namesakes
             )
         else:
             send = partial(own.move_source.send, instance.id, target, name, operation.id, requestor)

@@ -12,26 +12,28 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 
+import structlog
 import trio
 from msgspec.structs import replace
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.devices.disk import attaches_volume
+from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.blocking_io import run_blocking
 from lxdnode.drivers.oci import volume_fill
 from lxdnode.drivers.oci.config import application_of, is_application
 from lxdnode.drivers.oci.reference import REFERENCE_KEY
 from lxdnode.node.application_updates.unsaved_data import first_unsaved
 from lxdnode.node.copies.refresh import Refreshes
-from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, error_message, first_exception
+from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, Superseded, error_message, first_exception
 from lxdnode.node.healthchecks.monitor import HealthMonitor
 from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.instances import intents
-from lxdnode.node.instances.driver.run_state import Event
 from lxdnode.node.instances.intents import IMAGE_UPDATES, UpdateIntent
 from lxdnode.node.instances.lifecycle import creation
-from lxdnode.node.instances.lifecycle.autostart import shutdown_timeout
+from lxdnode.node.instances.lifecycle.autostart import Autostart, shutdown_timeout
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
+from lxdnode.node.instances.running import preflight
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.volumes.source import ImageSource
 from lxdnode.node.machinery.local_state import log_recovery_errors
@@ -39,7 +41,7 @@ from lxdnode.node.machinery.locks import Action
 from lxdnode.node.operations import cancellation
 from lxdnode.node.operations.turns import waiting_for_guest
 from lxdnode.node.projects import restrictions
-from lxdnode.node.records.instances import INSTANCES, STOPPED, UNHEALTHY, UPDATES, Expanded, UpdateState, expand
+from lxdnode.node.records.instances import INSTANCES, UNHEALTHY, UPDATES, Expanded, UpdateState, expand
 from lxdnode.node.records.lifecycle_events import url
 from lxdnode.node.records.projects import IMAGES_FEATURE, VOLUMES_FEATURE, effective_project, get_project
 from lxdnode.node.snapshots.manager import Snapshots
@@ -48,9 +50,12 @@ from lxdnode.node.storage import disks
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx, View
 
+logger = structlog.get_logger(__name__)
 DIGEST = "image.oci.digest"
 _SURVIVAL_TIME = 10.0
 """Seconds for which a new version without a health check must keep running."""
+_ROLLBACK_DELAYS = (1, 2, 4, 8, 15)
+"""Seconds between the attempts of a rollback. They end, because the container is busy for as long as they last."""
 _SNAPSHOT_LIFETIME = 7 * 86400
 _MAX_ERROR_LENGTH = 1000
 _INTERRUPTED = "The daemon stopped during the update"
@@ -89,6 +94,7 @@ class Updater:
     storage: Storage
     downloads: Downloads
     lifecycle: Lifecycle
+    autostart: Autostart
     reports: StatusWriter
     snapshots: Snapshots
     refreshes: Refreshes
@@ -143,13 +149,16 @@ class Updater:
             if volumes != _volumes_to_save(self.node.store.view(), self._get(id), request):
                 raise NodeError(f'Cannot update "{before.name}": its volumes have changed meanwhile. Try again')
             await self._check_data(id, origin, request)
+            runs = self.autostart.runs_or_will_run(id)
+            if runs:
+                preflight.check_restart(self.node, self.lifecycle.runner, self._get(id))
             self.node.store.check_quorum()
             intent = UpdateIntent(
                 phase="old",
                 snapshot=f"update-{datetime.now(UTC):%Y%m%d-%H%M%S-%f}"[:-3],
                 fingerprint=origin.fingerprint,
                 digest=origin.config.get(DIGEST, ""),
-                runs=self.lifecycle.runner.live(id) is not None,
+                runs=runs,
                 volumes=volumes,
             )
             await self._conclude(id, await self._install(id, intent, origin, request), request)
@@ -202,6 +211,11 @@ class Updater:
         self, id: str, intent: UpdateIntent, origin: ImageSource, request: UpdateRequest
     ) -> UpdateIntent:
         """Stop the container, take the snapshots and replace its files. The result has any error."""
+
+        async def before_change() -> None:
+            nonlocal intent
+            intent = await self._save(id, replace(intent, phase="new"))
+
         await self._save(id, intent)
         expiry = time.time() + _SNAPSHOT_LIFETIME
         try:
@@ -213,8 +227,7 @@ class Updater:
                 for volume in intent.volumes:
                     await self.storage.volumes.snapshots.create(volume, intent.snapshot, expiry, request.requestor)
                 request.report("Replacing the root file system")
-                intent = await self._save(id, replace(intent, phase="new"))
-                await self.refreshes.rebuild_locked(id, origin, request.requestor)
+                await self.refreshes.rebuild_locked(id, origin, request.requestor, before_change)
         except Exception as error:
             return replace(intent, error=_describe(error))
         return intent
@@ -261,39 +274,59 @@ class Updater:
                 raise NodeError(f"The new version is unhealthy: {health.message}")
             if live.running.alive:
                 return
-            self.lifecycle.runner.transition(live, Event.REQUEST_STOP)  # No restart may follow a failed rollback.
         raise NodeError('The new version has exited. "lxd-node logs" shows its output')
 
     async def _roll_back(self, id: str, intent: UpdateIntent, requestor: str) -> str:
         """Restore the snapshots if the files may have changed, start the old version, and describe the outcome."""
-        runner = self.lifecycle.runner
+        restarts = self.lifecycle.restarts
         try:
-            await self._save(id, intent)
-            await self._stop(id)  # Also the old version, which an earlier daemon process may have told to stop.
-            if intent.phase == "new":
-                await self._confirm_owner(id, intent, requestor)
-                await self.snapshots.restore_stopped(id, intent.snapshot, requestor)
-                for volume in intent.volumes:
-                    await self.storage.volumes.snapshots.restore(
-                        volume, intent.snapshot, runner.check_volume_not_in_use, requestor
-                    )
-                await self._save(id, replace(intent, phase="old"))
+            await self._restore_with_retries(id, intent, requestor)
         except Exception as error:
-            await self.reports.report(id, runner.state(id))  # Do not autostart what may be partly restored.
+            if intent.phase == "new":
+                await restarts.give_up(id, "it may be partly restored, because the rollback of its update has failed")
             return f'The rollback has failed too: {_describe(error)}. Restore the snapshot "{intent.snapshot}"'
         try:
             if intent.runs:
-                await self._start(id)
+                async with restarts.due_start(id, "it did not start after the rollback of its update"):
+                    await self._start(id)
         except Exception as error:
             return f"It has its old image, but did not start: {_describe(error)}"
         return "It has its old image" + (" and the old data in its volumes" if intent.volumes else "")
 
+    async def _restore_with_retries(self, id: str, intent: UpdateIntent, requestor: str) -> None:
+        """Repeat `_restore` without releasing the locks, so that no retry overwrites what a client has written."""
+        for delay in _ROLLBACK_DELAYS:
+            try:
+                await self._restore(id, intent, requestor)
+                return
+            except (Superseded, NotFound):
+                raise
+            except (NodeError, DriverError, OSError) as error:
+                name = self.reports.name(id)
+                logger.warning("failed to roll back an update, will retry", instance=name, error=_describe(error))
+            await trio.sleep(delay)
+        await self._restore(id, intent, requestor)
+
+    async def _restore(self, id: str, intent: UpdateIntent, requestor: str) -> None:
+        """Stop the container, and restore the snapshots if the files may have changed. This can be repeated."""
+        if intent.phase == "old":
+            await self._stop(id)  # An earlier daemon process may have told it to stop.
+            return
+        await self._save(id, intent)
+        await self._stop(id)
+        await self._confirm_owner(id, intent, requestor)
+        await self.snapshots.restore_stopped(id, intent.snapshot, requestor)
+        check_idle = self.lifecycle.runner.check_volume_not_in_use
+        for volume in intent.volumes:
+            await self.storage.volumes.snapshots.restore(volume, intent.snapshot, check_idle, requestor)
+        await self._save(id, replace(intent, phase="old"))
+
     async def _confirm_owner(self, id: str, intent: UpdateIntent, requestor: str) -> None:
-        """Wait for quorum, and raise NodeError if the container was fenced and has failed over meanwhile."""
+        """Wait for quorum, and raise Superseded if the container was fenced and has failed over meanwhile."""
 
         def reject(tx: Tx) -> None:
             if expand(tx, id).record.member != self.node.member:
-                raise NodeError("another member has taken the container over")
+                raise Superseded("another member has taken the container over")
             tx.put(UPDATES, id, replace(tx.get(UPDATES, id) or UpdateState(), rejected=intent.digest))
 
         request = f"roll back the image of {self.reports.name(id)}"
@@ -302,12 +335,16 @@ class Updater:
     async def _stop(self, id: str) -> None:
         if live := self.lifecycle.runner.live(id):
             await self.lifecycle.stop_temporarily(id, live, shutdown_timeout(self._get(id)))
-        elif self._get(id).status.state != STOPPED:  # The handler of its exit is waiting for the lock.
-            await self.reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")
+        else:
+            await self.lifecycle.record_temporary_stop(id)
 
     async def _start(self, id: str) -> None:
         await self._hold_during_shutdown()
         if self.lifecycle.runner.live(id) is None:
+            intents.current(self.node, id)
+            self.lifecycle.restarts.cancel(id)
+            if self.reports.failure(id):  # It was waiting for a restart, and the start below would keep that record.
+                await self.reports.report_failure(id, None)
             # No `@startup` snapshot: ZFS restores only the latest one.
             await self.lifecycle.runner.start(id, is_reboot=True)
 

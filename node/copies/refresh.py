@@ -22,7 +22,7 @@ from lxdnode.drivers.config import is_true
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil
-from lxdnode.drivers.storage.base import Freezer, Kind, Volume
+from lxdnode.drivers.storage.base import Freezer, Hook, Kind, Volume, no_hook
 from lxdnode.drivers.storage.keys import format_keys
 from lxdnode.drivers.storage.refresh import Stage, delete_replaced_files, stage_for
 from lxdnode.node.errors import Invalid, NodeError, Unavailable
@@ -179,8 +179,10 @@ class Refreshes:
         async with self._instances.exclusive(id, Action.REBUILD):
             await self.rebuild_locked(id, origin, requestor)
 
-    async def rebuild_locked(self, id: str, origin: InstanceSource, requestor: str) -> None:
-        """Rebuild an instance whose lock the caller holds."""
+    async def rebuild_locked(
+        self, id: str, origin: InstanceSource, requestor: str, before_change: Hook = no_hook
+    ) -> None:
+        """Rebuild an instance whose lock the caller holds. Until `before_change` is called, its files are unchanged."""
         self.check_stopped(id, "rebuild")
         await self.finish(id, requestor)
         record, instance = intents.readable(self._node, id), expand(self._node.store.view(), id)
@@ -222,6 +224,7 @@ class Refreshes:
         async def fill() -> None:
             await unpack()
             await layout_of(instance.type).adapt(instance, driver, staged)
+            await before_change()
 
         await self._replace_files(id, intent, fill, requestor)
 
@@ -314,6 +317,7 @@ class Refreshes:
         )
 
         def record_files(tx: Tx) -> None:
+            intents.current(self._node, id, tx)  # After a failover, the instance has the old files.
             if self._reports.pending_report(id):  # It describes the previous files and their ID map.
                 raise Unavailable("an earlier start or stop of the instance has not been recorded in the database yet")
             instance_db.set_disk_idmap(tx, id, intent.disk_idmap)

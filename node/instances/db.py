@@ -446,7 +446,7 @@ def restore_snapshot(tx: Tx, id: str, snapshot: str, host: Host, *, stateful: bo
     """Reset an instance's records to a snapshot, given by ID. The caller restores the volume.
 
     Args:
-        stateful: The snapshot's checkpoint is restored too.
+        stateful: The snapshot's checkpoint is restored too, and the instance is to start from it.
     """
     record = snapshot_db.get(tx, id, snapshot)
     instance = snapshot_db.as_instance(tx, id, record)
@@ -468,6 +468,8 @@ def restore_snapshot(tx: Tx, id: str, snapshot: str, host: Host, *, stateful: bo
     disk_map = instance.status.volatile.get("volatile.last_state.idmap", "[]")
     set_disk_idmap(tx, id, disk_map)
     transition(tx, id, STOPPED, stateful=stateful)
+    if stateful:
+        transition(tx, id, STOPPED, last_state__power="RUNNING")
     source = lifecycle_events.url("instances", _get(tx, id).name, project=instance.project)
     tx.event("instance-restored", source, snapshot=instance.name)
 

@@ -55,16 +55,13 @@ class SnapshotIntent(msgspec.Struct):
     """Crash recovery record for renaming or restoring a snapshot, keyed by snapshot ID.
 
     Attributes:
-        work: `start` means that a restore has completed or been rolled back, and only the restart remains.
         names: Old and new name, for a rename.
-        runs: The instance must be started again after the restore.
         stateful: The instance starts from the snapshot's checkpoint.
     """
 
-    work: Literal["rename", "restore", "start"]
+    work: Literal["rename", "restore"]
     container: str
     names: tuple[str, str] = ("", "")
-    runs: bool = False
     stateful: bool = False
 
 
@@ -100,7 +97,7 @@ class UpdateIntent(msgspec.Struct, frozen=True, kw_only=True):
             still or again those of the old version.
         snapshot: Name of the snapshots of the instance and of `volumes`.
         fingerprint: That of the new image. Likewise `digest`.
-        runs: The instance was running.
+        runs: The instance was running, or was about to start.
         volumes: IDs of the custom volumes that a rollback restores.
         error: Why the update is being rolled back, or "".
     """

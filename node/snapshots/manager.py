@@ -6,29 +6,30 @@ from contextlib import asynccontextmanager, suppress
 from datetime import datetime
 from functools import partial
 
-import msgspec
 import structlog
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.cpu_work import compute
+from lxdnode.drivers.errors import RestoreRefused
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.keys import expiry_time
 from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, local_zone, snapshot_name
-from lxdnode.node.errors import NodeError, NotFound, Superseded, Unavailable
+from lxdnode.node.errors import NodeError, NotFound, Superseded, Unavailable, error_message, first_exception
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.intents import SHIFTS, SNAPSHOTS, SnapshotIntent, current, readable
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
+from lxdnode.node.instances.running import preflight
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.volumes.volume_layout import root_volume
 from lxdnode.node.machinery.local_state import log_recovery_errors
 from lxdnode.node.machinery.locks import Action
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
-from lxdnode.node.records.instances import INSTANCES, STOPPED, Instance, expand
+from lxdnode.node.records.instances import INSTANCES, Instance, expand
 from lxdnode.node.records.instances import SNAPSHOTS as SNAPSHOT_RECORDS
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
@@ -36,6 +37,11 @@ from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)
 _NO_STATE = "Stateful snapshot restore requested by snapshot is stateless"
+_PARTLY_RESTORED = "it may be partly restored, because the restore of a snapshot has failed"
+
+
+class PartlyRestored(NodeError):
+    """A restore has failed after it began to replace an instance's files, and before it restored the records."""
 
 
 class Snapshots:
@@ -199,8 +205,7 @@ class Snapshots:
     async def restore(self, instance: str, name: str, stateful: bool, requestor: str) -> None:
         """Restore an instance's files and configuration from a snapshot.
 
-        A running instance is killed and started again. If restoring the files fails, it stays stopped and partly
-        restored.
+        A running instance is killed and started again. It stays stopped only after `PartlyRestored`.
 
         Args:
             stateful: Start the instance from the snapshot's checkpoint.
@@ -225,19 +230,20 @@ class Snapshots:
             instance_db.restore_snapshot(preview := Tx(self._node.log.state), instance, id, self._instances.host)
             files = Volume(Kind.SNAPSHOT, f"{owner.qualified_name}/{name}", owner.volume)
             await self._instances.root_volumes.check_fits(expand(preview, instance), files)
-            runs = self._instances.runner.live(instance) is not None
-            intent = SnapshotIntent("start", instance, runs=runs or stateful, stateful=stateful)
-            try:
-                if runs:
-                    await self._node.local_state.put(SNAPSHOTS, id, intent)
-                async with self._instances.stopped(instance, stateful=stateful):
-                    await self._node.local_state.put(SNAPSHOTS, id, msgspec.structs.replace(intent, work="restore"))
+            if self._instances.runner.live(instance):
+                preflight.check_restart(self._node, self._instances.runner, expand(preview, instance))
+            async with self._instances.stopped(instance, stateful=stateful):
+                try:
+                    await self._node.local_state.put(
+                        SNAPSHOTS, id, SnapshotIntent("restore", instance, stateful=stateful)
+                    )
                     await self._restore_volume_and_records(instance, id, requestor, stateful)
-                    await self._node.local_state.put(SNAPSHOTS, id, intent)
-            except Exception:  # After any failure, the instance may be used again.
-                await self._clear_intent(id)  # Not on cancellation: the next daemon process completes the restore.
-                raise
-            await self._clear_intent(id)
+                except Exception as error:  # After any failure, the instance may be used again.
+                    if isinstance(error, PartlyRestored):
+                        await self._instances.restarts.give_up(instance, _PARTLY_RESTORED)
+                    await self._clear_intent(id)  # Not on cancellation: the next daemon process completes the restore.
+                    raise
+                await self._clear_intent(id)
         await self._instances.held_allocations.release(instance)
 
     def _find_restorable(self, instance: str, name: str) -> str:
@@ -276,28 +282,45 @@ class Snapshots:
         restored = snapshot_db.as_instance(view, instance, snapshot)
         volume = await self._instances.root_volumes.sized_for_restore(owner, restored, files)
 
+        has_changed = False
+
+        async def note_change() -> None:
+            nonlocal has_changed
+            has_changed = True
+
         def write(tx: Tx) -> None:
+            current(self._node, instance, tx)
             # That report describes the previous files and their ID map.
             if self._reports.pending_report(instance):
                 raise Unavailable("an earlier start or stop of the instance has not been recorded in the database yet")
             instance_db.restore_snapshot(tx, instance, id, self._instances.host, stateful=stateful)
 
+        async def apply_quota() -> None:
+            await self._instances.root_volumes.apply_quota(expand(self._node.store.view(), instance))
+
         request = f"restore snapshot {owner.qualified_name}/{snapshot.name}"
         async with Rollback() as undo:
             # On `dir` and btrfs, the restored files are a new volume that lacks the present quota.
-            undo.add("apply the quota", self._instances.root_volumes.apply_quota, expand(view, instance))
-            await self._volumes.restore(owner.pool, owner.qualified_name, snapshot.name, volume.config)
-            await self._node.local_state.delete(SHIFTS, instance)
-            if not stateful:
-                await self._instances.runner.checkpoint_store.delete(instance)
-            # Their data is gone, so no record may list them as available. One transaction cannot hold many.
-            for newer in lost:
-                mark_deleting = partial(snapshot_db.mark_deleting, instance=instance, id=newer)
-                await self._node.store.transact_until_committed(mark_deleting, requestor=requestor, request=request)
-            await self._node.store.transact_until_committed(write, requestor=requestor, request=request)
-        after = expand(self._node.store.view(), instance)
-        self._maas.schedule_sync(after, expand(view, instance))
-        await self._instances.root_volumes.apply_quota(after)
+            undo.add("apply the quota", apply_quota)
+            try:
+                await self._volumes.restore(owner.pool, owner.qualified_name, snapshot.name, volume.config, note_change)
+                await self._node.local_state.delete(SHIFTS, instance)
+                if not stateful:
+                    await self._instances.runner.checkpoint_store.delete(instance)
+                # Their data is gone, so no record may list them as available. One transaction cannot hold many.
+                for newer in lost:
+                    mark_deleting = partial(snapshot_db.mark_deleting, instance=instance, id=newer)
+                    await self._node.store.transact_until_committed(mark_deleting, requestor=requestor, request=request)
+                await self._node.store.transact_until_committed(write, requestor=requestor, request=request)
+            except Exception as error:
+                if not has_changed or isinstance(error, RestoreRefused | Superseded):
+                    raise
+                raise PartlyRestored(
+                    f'Instance "{owner.name}" may be partly restored: {error_message(first_exception(error))}. '
+                    "Restore the snapshot again before you start the instance"
+                ) from error
+            self._maas.schedule_sync(expand(self._node.store.view(), instance), expand(view, instance))
+            await apply_quota()
         for newer, name in lost.items():
             await self._volumes.delete(owner.pool, owner.qualified_name, name)
             with suppress(Unavailable):  # The deletion is queued, and the restore is complete without it.
@@ -322,6 +345,7 @@ class Snapshots:
                     logger.error(
                         "instance may be partly restored: restore the snapshot again", instance=name, exc_info=error
                     )
+                    await self._instances.restarts.give_up(intent.container, _PARTLY_RESTORED)
                 await self._clear_intent(id)
         incomplete = snapshot_db.unfinished(self._node.store.view(), self._node.member)
         for instance, owner, id, snapshot in list(incomplete):
@@ -338,15 +362,7 @@ class Snapshots:
             snapshot_db.get(self._node.store.view(), intent.container, id)
         except NotFound:
             return
-        requestor = f"member:{self._node.member}"
-        if intent.work == "restore":
-            await self._restore_volume_and_records(intent.container, id, requestor, intent.stateful)
-        if intent.runs and self._instances.runner.live(intent.container) is None:  # This makes it autostart.
-            await self._node.store.transact(
-                lambda tx: instance_db.transition(tx, intent.container, STOPPED, last_state__power="RUNNING"),
-                requestor=requestor,
-                request="schedule restart after snapshot restore",
-            )
+        await self._restore_volume_and_records(intent.container, id, f"member:{self._node.member}", intent.stateful)
 
     async def _clear_intent(self, id: str) -> None:
         await self._node.local_state.delete(SNAPSHOTS, id, durably=True)

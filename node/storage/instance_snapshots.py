@@ -6,7 +6,7 @@ from pathlib import Path
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage.base import Freezer, Kind, Volume
+from lxdnode.drivers.storage.base import Freezer, Hook, Kind, Volume
 from lxdnode.node.state import Node
 from lxdnode.node.storage import transfer
 from lxdnode.node.storage.pools import Pools, recover_volume_rename
@@ -76,13 +76,15 @@ class SnapshotVolumes:
         lost = [_volume(volume.name, one) for one in deleted]
         await self._pools.driver(pool).check_restore(_volume(volume.name, name), volume, size, lost)
 
-    async def restore(self, pool: str, instance: str, name: str, config: Mapping[str, str]) -> None:
+    async def restore(
+        self, pool: str, instance: str, name: str, config: Mapping[str, str], before_change: Hook
+    ) -> None:
         """Restore an instance's root volume from a snapshot, keeping the volume's configuration.
 
-        This is safe to repeat after a crash.
+        This is safe to repeat after a crash. Until `before_change` is called, the files are unchanged.
         """
         volume = Volume(Kind.CONTAINER, instance, config)
-        await self._pools.driver(pool).restore_volume(_volume(instance, name), volume)
+        await self._pools.driver(pool).restore_volume(_volume(instance, name), volume, before_change=before_change)
 
     async def check_delete(self, pool: str, instance: str, name: str) -> None:
         """Raise DriverError if another program still needs an instance snapshot's volume."""

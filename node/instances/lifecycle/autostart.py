@@ -15,7 +15,7 @@ from lxdnode.node.errors import error_message, is_internal_error
 from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.driver.run_state import Event
-from lxdnode.node.instances.fencing.lease import LeaseHolder, NoLease
+from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.machinery.locks import Action, Effect
@@ -85,22 +85,50 @@ class Autostart:
             await trio.sleep(max(int_config(instance, "boot.autostart.delay"), 0))
 
     async def _start(self, instance: Expanded, ended: trio.Event) -> None:
+        id = instance.id
         try:
-            now = self._reports.expand_with_pending(instance.id)  # It may have changed while others started.
-            is_due = now.record.member == self._node.member and should_autostart(now)
-            if is_paused(self._node.store.view()):  # Only what the administrator has started for a rehearsal.
-                is_due = is_due and now.status.volatile.get("volatile.last_state.power") == "RUNNING"
-            if is_due and not self._node.shutdown.is_set():  # `stop_all` would miss this instance.
-                await self._instances.start(instance.id, stateful=now.status.stateful)
+            async with self._node.locks.hold(id, Action.START):  # A client would fail as busy, but nobody repeats this.
+                if self._still_autostarts(id):
+                    async with self._instances.restarts.due_start(id, "it did not start with its daemon"):
+                        await self._instances.start(id, stateful=self._reports.expand_with_pending(id).status.stateful)
         except Exception as error:  # No failure may prevent the other instances or the daemon from starting.
-            if self._instances.runner.live(instance.id) is None:  # Otherwise the end of a move has started it.
-                trace = error if is_internal_error(error) else None
-                name = instance.qualified_name
-                logger.error("failed to autostart instance", instance=name, error=error_message(error), exc_info=trace)
-            if not isinstance(error, NoLease):  # It then starts once there is a lease.
-                await self._report_down(instance.id, f"it did not start with its daemon: {error_message(error)}")
-        self._queued.discard(instance.id)
+            trace = error if is_internal_error(error) else None
+            name = instance.qualified_name
+            logger.error("failed to autostart instance", instance=name, error=error_message(error), exc_info=trace)
+        self._queued.discard(id)
         ended.set()
+
+    def _still_autostarts(self, id: str) -> bool:
+        """Return whether a queued instance is still to be started. It may have changed while others started."""
+        view = self._node.store.view()
+        record = view.get(INSTANCES, id)
+        if record is None or record.member != self._node.member or self._instances.runner.live(id):
+            return False
+        if self._node.shutdown.is_set():  # `stop_all` would miss this instance.
+            return False
+        instance = self._reports.expand_with_pending(id)
+        if is_paused(view) and not failover_policy.should_run(instance):
+            return False  # Only what the administrator has started for a rehearsal.
+        return should_autostart(instance)
+
+    def runs_or_will_run(self, id: str) -> bool:
+        """Return whether an instance of this member is running, or only waits for a start that nobody has to request.
+
+        Work that starts a running instance again afterwards must ask this instead of looking for its processes. An
+        instance has none before its autostart, between a crash and its restart, and while it is fenced.
+        """
+        view = self._node.store.view()
+        instance = self._reports.expand_with_pending(id)
+        if self._instances.runner.live(id) or instance.status.state != STOPPED:
+            return True
+        if settings_of(view, instance.status.stopped_for or self._node.member).evacuated:
+            return False
+        if id in self._queued or not self._node.ready.is_set():
+            return self._still_autostarts(id)
+        if failure := self._reports.failure(id):
+            return failure.restarted_by == self._node.member
+        is_awaited = bool(instance.status.stopped_for) or failover_policy.is_protected(view, id)
+        return is_awaited and failover_policy.should_run(instance)
 
     async def report_unstarted(self) -> None:
         """Record the failures of the instances that have crashed while the daemon was down, and were not started."""
@@ -116,7 +144,7 @@ class Autostart:
                 if ended.kind == "crash":
                     await self._report_down(id, f"while its daemon was down, {ended.describe()}", ended)
 
-    async def _report_down(self, id: str, reason: str, ended: Exit | None = None) -> None:
+    async def _report_down(self, id: str, reason: str, ended: Exit) -> None:
         """Record a failure, unless something else starts or stops the instance."""
         holder = self._node.locks.holder(id)
         record = self._node.store.view().get(INSTANCES, id)
@@ -205,4 +233,4 @@ def should_autostart(instance: Expanded) -> bool:
     wanted = instance.config.get("boot.autostart", "")
     if instance.record.phase != "created" or is_false(wanted) or is_true(instance.config.get(START_PROTECTION)):
         return False
-    return is_true(wanted) or instance.status.volatile.get("volatile.last_state.power") == "RUNNING"
+    return is_true(wanted) or failover_policy.should_run(instance)

@@ -14,7 +14,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.config import is_true
-from lxdnode.drivers.errors import RestoreRefused, with_remedy
+from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.drivers.instance_exit import Exit
 from lxdnode.drivers.instance_type import CONTAINER, lxd_message
 from lxdnode.drivers.rollback import Rollback
@@ -25,7 +25,7 @@ from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.config import unsupported_keys, vm_disks
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.run_state import Event
-from lxdnode.node.instances.failover_policy import pools_of
+from lxdnode.node.instances.failover_policy import pools_of, should_run
 from lxdnode.node.instances.failures import failure_of, is_looping
 from lxdnode.node.instances.fencing.lease import LeaseHolder, NoLease
 from lxdnode.node.instances.intents import current, wait_for_recovery
@@ -380,9 +380,7 @@ class Lifecycle:
             live = self._require_running(id, "The instance is already stopped")  # Another request may have come first.
             if live.is_frozen and not force:
                 raise NodeError("Instance is not running")
-            self.runner.addresses.check_start(self._get(id))  # Leave it running if it could not start again.
-            unsupported_keys.check_restrictions(self._get(id))
-            self.runner.driver(live.type).check_host(self._get(id))
+            preflight.check_restart(self._node, self.runner, self._get(id))
             self._check_start_protection(id)
             await self._stop_running(id, live, timeout, force, restarting=True)
             try:
@@ -396,29 +394,37 @@ class Lifecycle:
     async def stopped(self, id: str, *, stateful: bool = False) -> AsyncIterator[None]:
         """Kill a running instance for the duration of the block, and start it again afterwards.
 
-        The caller must hold the instance's lock. If the block fails, the instance stays stopped, unless the error
-        is RestoreRefused.
+        The caller must hold the instance's lock. The power state stays RUNNING, so that the instance also starts after
+        a crash or a failover. It starts even if the block fails, unless the block has called `restarts.give_up`.
 
         Args:
             stateful: Start from the checkpoint that the block provides, even if the instance was not running.
         """
         live = self.runner.live(id)
         if live is not None:
-            await self._stop_running(id, live, 0, force=True)
+            await self.stop_temporarily(id, live, 0)
         elif stateful:
             self._check_start_protection(id)
         try:
             yield
-        except RestoreRefused:
+        except Exception:
             if live is not None:
-                await self._start(id, False)
+                with suppress(NodeError, DriverError, OSError):  # That error is recorded, and the first is raised.
+                    await self._start_after_restore(id, stateful=False)
             raise
         if live is not None or stateful:
-            try:
+            await self._start_after_restore(id, stateful=stateful)
+
+    async def _start_after_restore(self, id: str, *, stateful: bool) -> None:
+        instance = self._reports.expand_with_pending(id)
+        if instance.record.member == self._node.member and should_run(instance):
+            async with self.restarts.due_start(id, "it did not start after the restore of a snapshot"):
                 await self._start(id, stateful)
-            except NoLease:
-                await self._reports.report(id, STOPPED, power="RUNNING", stateful=stateful)
-                raise
+
+    async def record_temporary_stop(self, id: str) -> None:
+        """Treat an exit that is waiting for the caller's lock like `stop_temporarily`. The caller starts it again."""
+        if self._exited.pop(id, None) or self._reports.expand_with_pending(id).status.state != STOPPED:
+            await self._reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")
 
     async def stop_temporarily(self, id: str, live: InstanceHandle, timeout: int) -> None:
         """Shut down an instance that is to be started again, and kill it if that takes more than `timeout` seconds.
@@ -549,9 +555,9 @@ class Lifecycle:
         if self._node.locks.holder(id):
             self._node.jobs.request(_REPORT_WAIT, id, self._report_waiting_crash, _LOCK_TIMEOUT)
         async with self._node.locks.hold(id, Action.START if live.run_state.is_rebooting else Action.STOP):
-            if self.runner.live(id) is None:
+            if id in self._exited and self.runner.live(id) is None:  # See `record_temporary_stop`.
                 await self._handle_exit(id, live)
-            if self._exited[id] is live:  # Otherwise it has already exited again.
+            if self._exited.get(id) is live:  # Otherwise it has already exited again.
                 del self._exited[id]
 
     async def _report_waiting_crash(self, id: str) -> None:

@@ -1,22 +1,25 @@
 """Restart instances that have ended by themselves, with a backoff, and record why they have ended.
 
-The timers are kept in memory: the next daemon process autostarts what was waiting.
+A start that was due and has failed is recorded and repeated here too. The timers are kept in memory: the next daemon
+process autostarts what was waiting.
 """
 
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 
 import structlog
 import trio
 from msgspec.structs import replace
 
 from lxdnode.drivers.config import is_true
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.instance_exit import Exit
 from lxdnode.node.errors import NodeError, error_message
 from lxdnode.node.instances.driver.handle import InstanceHandle
+from lxdnode.node.instances.failover_policy import should_run
 from lxdnode.node.instances.failures import is_outage
-from lxdnode.node.instances.fencing.lease import LeaseHolder
+from lxdnode.node.instances.fencing.lease import LeaseHolder, NoLease
 from lxdnode.node.instances.running.exit_policy import (
     STABLE_TIME,
     ExitFacts,
@@ -38,6 +41,10 @@ logger = structlog.get_logger(__name__)
 _RESTART = JobKind("restart", INSTANCES.name)
 _FORGET = JobKind("record the recovery of", INSTANCES.name)
 _MAX_REASON = 500
+_START_ATTEMPTS = 3
+"""How often a start that is due is attempted if the host fails it. LXD's autostart has the same number."""
+_START_DELAY = 5.0
+"""Seconds between those attempts."""
 
 
 class AutoRestarts:
@@ -92,6 +99,52 @@ class AutoRestarts:
         self._waiting[id] = due
         self._node.jobs.start(_RESTART, id, self._restart_at, id, due)
         await self._reports.report(id, STOPPED, event, power="RUNNING", failure=failure)
+
+    @asynccontextmanager
+    async def due_start(self, id: str, reason: str, attempts: int = _START_ATTEMPTS) -> AsyncIterator[None]:
+        """Wrap the start of a locked instance that should run, so that a failure is not forgotten.
+
+        The error is raised and recorded. If it may pass, the start is repeated in the background.
+
+        Args:
+            reason: Begins the record of the failure, such as "it did not start with its daemon".
+            attempts: The number of attempts that remain, including the one in the block.
+        """
+        try:
+            yield
+        except NoLease:
+            raise  # The instance starts once there is a lease, here or on another member.
+        except Exception as error:
+            if self._is_stopped_here(id):
+                failure = self.failure(id, f"{reason}: {error_message(error)}")
+                await self._reports.report_failure(id, failure)
+                may_pass = isinstance(error, DriverError | OSError) and not isinstance(error, InvalidSetting)
+                if may_pass and attempts > 1:
+                    self._node.jobs.start(_RESTART, id, self._repeat_start, id, failure, reason, attempts - 1)
+            raise
+
+    async def _repeat_start(self, id: str, failure: Failure, reason: str, attempts: int) -> None:
+        await trio.sleep(_START_DELAY)
+        async with self._node.locks.hold(id, Action.START):
+            # Any start or stop in the meantime has deleted the failure.
+            if self._reports.failure(id) != failure or not self._is_stopped_here(id):
+                return
+            if self._node.shutdown.is_set() or settings_of(self._node.store.view(), self._node.member).evacuated:
+                return  # The next daemon process or the evacuation starts it.
+            with suppress(NodeError, DriverError, OSError):
+                async with self.due_start(id, reason, attempts):
+                    await self._runner.start(id, stateful=self._reports.expand_with_pending(id).status.stateful)
+
+    async def give_up(self, id: str, reason: str) -> None:
+        """Record that a locked and stopped instance must not start by itself. If it should run, that is a failure."""
+        if self._is_stopped_here(id) and should_run(self._reports.expand_with_pending(id)):
+            self.cancel(id)
+            await self._reports.report(id, STOPPED, failure=self.failure(id, reason))
+
+    def _is_stopped_here(self, id: str) -> bool:
+        record = self._node.store.view().get(INSTANCES, id)
+        is_own = record is not None and (record.member, record.phase) == (self._node.member, "created")
+        return is_own and self._runner.live(id) is None
 
     def cancel(self, id: str) -> None:
         """End an instance's wait, because a client has started or stopped it."""
@@ -150,13 +203,11 @@ class AutoRestarts:
         return record is not None and (record.phase == "moving" or self._lease.is_handing_over(id))
 
     async def _restart(self, id: str) -> None:
-        view = self._node.store.view()
-        record = view.get(INSTANCES, id)
-        if not record or record.member != self._node.member or record.phase != "created" or self._runner.live(id):
+        if not self._is_stopped_here(id) or self._node.shutdown.is_set():
             return
-        if self._node.shutdown.is_set():
-            return
-        if settings_of(view, record.member).evacuated:  # The evacuation or the restore starts it.
+        if settings_of(
+            self._node.store.view(), self._node.member
+        ).evacuated:  # The evacuation or the restore starts it.
             await self._reports.report_failure(id, None)
             return
         failure = self._reports.failure(id) or Failure()
@@ -171,7 +222,7 @@ class AutoRestarts:
         try:
             await self._runner.start(id, "instance-restarted", is_reboot=True)
         except (NodeError, DriverError, OSError) as error:
-            logger.warning("failed to restart instance", instance=record.qualified_name, error=str(error))
+            logger.warning("failed to restart instance", instance=self._reports.name(id), error=str(error))
             await self.schedule(id, self.failure(id, f"it did not start again: {error_message(error)}"))
         else:
             self._node.jobs.request(_FORGET, id, self._forget_when_stable, STABLE_TIME)

@@ -1,7 +1,9 @@
 """Preflight checks of an instance's configuration against this host. They change nothing."""
 
 from lxdnode.drivers.cpu_work import compute
+from lxdnode.node.errors import Invalid
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.config import unsupported_keys
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.records import ssh_keys
 from lxdnode.node.records.instances import Expanded, expand
@@ -23,6 +25,28 @@ async def check_next_start(node: Node, runner: Runner, id: str) -> None:
     await runner.driver(instance.type).check_next_start(instance)
     if ssh_keys.configured(instance.config):
         await compute(ssh_keys.merge, instance.config, queue=f"cloud-init data of {instance.project}")
+
+
+def check_restart(node: Node, runner: Runner, instance: Expanded) -> None:
+    """Check that an instance could start again, before it is stopped for work. A running instance outlives such faults.
+
+    Args:
+        instance: The instance with the configuration with which it is going to start.
+
+    Raises:
+        NodeError: A volume is missing, an address is in use, or a setting is no longer allowed.
+        DriverError: This host cannot run the instance.
+    """
+    runner.addresses.check_start(instance)
+    unsupported_keys.check_restrictions(instance)
+    runner.driver(instance.type).check_host(instance)
+    view = node.store.view()
+    for disk in disks.of_instance(view, instance):
+        if not disk.volume:
+            raise Invalid(
+                f'Instance "{instance.name}" was not stopped, because it could not start again with its disk '
+                f'"{disk.device}": {disks.not_found(view, disk)}'
+            )
 
 
 def check_new_disks(node: Node, id: str, old: Expanded | None = None) -> None:

@@ -2,7 +2,6 @@
 
 import os
 import shutil
-import subprocess
 from collections.abc import Iterator
 
 import pytest
@@ -110,7 +109,7 @@ def _die_in_a_restore(member: Daemon, name: str) -> None:
     view = View(recovery.read(member.directory / "raft").state)
     container = view.get_by_name(records.INSTANCES, name)[0]
     [(id, _snapshot)] = view.all(records.SNAPSHOTS, container)
-    trio.run(LocalState(member.directory / "notes").put, SNAPSHOTS, id, SnapshotIntent("restore", container, runs=True))
+    trio.run(LocalState(member.directory / "notes").put, SNAPSHOTS, id, SnapshotIntent("restore", container))
 
 
 @pytest.mark.release
@@ -124,25 +123,6 @@ def test_failed_restore_is_not_repeated_over_newer_files(cluster: Cluster, name:
     member.start().wait_ready()
     away.rename(files)
     member.call("POST", f"/1.0/containers/{name}/files?path=/mark", b"the work of weeks")
-    member.kill()
-    member.start().wait_ready()
-    assert mark(cluster, name) == "the work of weeks"
-
-
-@pytest.mark.release
-def test_restore_that_filled_disk_is_not_repeated(cluster: Cluster, name: str) -> None:
-    """The first intent record fits on the disk, but its update after the files are restored does not."""
-    member, notes = cluster[2], f"notes/{SNAPSHOTS.directory}"
-    member.lxc("snapshot", name, "before")
-    (member.directory / notes).mkdir(parents=True, exist_ok=True)
-    assert member.process is not None
-    mount = ["nsenter", "-t", str(member.process.pid), "--mount", "mount", "-t", "tmpfs", "-o", "size=1", "small"]
-    subprocess.run([*mount, member.directory / notes], check=True)
-    with pytest.raises(ApiError, match="No space left"):
-        member.put(f"/1.0/containers/{name}", {"restore": "before"})
-    member.call("POST", f"/1.0/containers/{name}/files?path=/mark", b"the work of weeks")
-    shutil.copytree(member.mounted / notes, member.directory / notes, dirs_exist_ok=True)
-    subprocess.run([*mount[:4], "umount", member.directory / notes], check=True)
     member.kill()
     member.start().wait_ready()
     assert mark(cluster, name) == "the work of weeks"

@@ -469,8 +469,7 @@ def test_instance_fails_over_when_its_host_dies_between_the_renames_of_a_restore
     try:
         assert "container_c1" not in pool.images("shared")
         within(60, "c1 has failed over", lambda: pool.two.get(C1)["location"] != pool.one.name)
-        # The restore has stopped it. A start is refused until the failover is complete.
-        within(30, "c1 starts", lambda: pool.two.put(f"{C1}/state", {"action": "start"}))
+        failover.wait_running(pool.two, "c1", not_on=pool.one)
         failover.set_threshold(pool.two, 0)
         assert read(pool.two) == "after the snapshot"
         assert [name for name in pool.images("shared") if name.startswith("container_")] == ["container_c1"]

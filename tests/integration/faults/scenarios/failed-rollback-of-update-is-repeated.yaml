@@ -1,5 +1,4 @@
-about: A storage call fails while an image update is rolled back. The application stays stopped.
-fails_with: wrong power state
+about: A storage call fails while an image update is rolled back. The rollback is repeated, and the old version runs.
 timing: 6078
 steps:
 - - {event: request, kind: launch, at: 1.5, choices: [false, false, m3, true, true, wi6, 39], through: m3}

@@ -1,5 +1,5 @@
-about: A host is cut off during an image update. The application fails over, but is not started.
-fails_with: wrong content
+about: A host is cut off while it fetches a bad image, and its fence kills the application. The update still tests
+  the new version, and returns to the old one.
 timing: 6117
 steps:
 - - {event: request, kind: launch, choices: [false, true, m3, true, true, wi4, 8], through: m3}

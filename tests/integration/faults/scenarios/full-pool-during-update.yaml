@@ -1,5 +1,4 @@
-about: A pool is full during an image update. The rollback fails too, and the application stays stopped.
-fails_with: wrong power state
+about: A pool is full while an update unpacks the new image. The old version is started again without a restore.
 timing: 1
 steps:
 - - {event: request, kind: launch, choices: [false, true, m1, true, true, wi0, 1], through: m1}

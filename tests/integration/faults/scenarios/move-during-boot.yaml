@@ -1,5 +1,4 @@
-about: An instance is moved between the boot of its host and its autostart. It stays stopped.
-fails_with: wrong power state
+about: An instance is moved between the boot of its host and its autostart. It starts on the target.
 timing: 1
 steps:
 - - {event: request, kind: launch, choices: [false, true, m1, false, true, wi0, 1], through: m1}

@@ -1,6 +1,4 @@
-about: A host fails while it restores a snapshot of a protected instance. The instance fails over, but is not
-  started.
-fails_with: wrong power state
+about: A host fails while it restores a snapshot of a protected instance. The instance fails over, and is started.
 timing: 1
 steps:
 - - {event: request, kind: launch, choices: [false, true, m1, false, true, wi0, 1], through: m1}

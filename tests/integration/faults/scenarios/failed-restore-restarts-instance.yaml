@@ -1,5 +1,5 @@
-about: A storage call fails while a running instance is restored to a snapshot. The instance is not started again.
-fails_with: wrong power state
+about: A storage call fails while a running instance is restored to a snapshot. Its files are unchanged, so it is
+  started again.
 timing: 6070
 steps:
 - - {event: request, kind: launch, choices: [false, true, m2, false, true, wi2, 1], through: m3}

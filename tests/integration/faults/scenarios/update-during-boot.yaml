@@ -1,5 +1,4 @@
-about: An instance is updated while its host boots. Its autostart fails as busy, and is not repeated.
-fails_with: wrong power state
+about: An instance is updated while its host boots. Its autostart waits for the update.
 timing: 1
 steps:
 - - {event: request, kind: launch, choices: [false, true, m1, false, true, wi0, 1], through: m1}

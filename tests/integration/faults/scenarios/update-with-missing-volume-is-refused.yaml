@@ -1,6 +1,5 @@
-about: A running application has a profile's disk whose volume is on another member. An image update stops it, and
-  cannot start it again.
-fails_with: wrong power state
+about: A running application has a profile's disk whose volume is on another member. An image update does not stop
+  it, because it could not start again.
 timing: 7023
 steps:
 - - {event: request, kind: launch, choices: [false, true, m2, true, true, wi7, 1], through: m2}
