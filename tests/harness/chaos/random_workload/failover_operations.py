@@ -217,11 +217,11 @@ def replace_member(g: Generator) -> Operation:
     def removed(model: Model) -> None:
         model.removed = victim.name
 
-    def dropped(model: Model) -> None:
+    def dropped(model: Model, *, drops_protected: bool) -> None:
         """Free the names for a simultaneous request. The items stay, because no copy of their data may be deleted."""
         removed(model)
-        protected = model.protected()
-        for item in [item for item in model.items if item.member == victim.name and item not in protected]:
+        kept = [] if drops_protected else model.protected()  # An instance that has not failed over yet is lost too.
+        for item in [item for item in model.items if item.member == victim.name and item not in kept]:
             item.project = ""
 
     def check(before: Model, after: Model) -> str:
@@ -232,7 +232,7 @@ def replace_member(g: Generator) -> Operation:
     operation = Operation(
         f"lose {victim.name}, and replace it by force{' after the failover' if waits else ''}",
         run,
-        [removed, dropped],
+        [removed, partial(dropped, drops_protected=False), partial(dropped, drops_protected=True)],
         members=[victim.name],
         can_be_killed=False,
         disturbance=Disturbance.LOSS,

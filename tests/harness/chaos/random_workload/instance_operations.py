@@ -301,7 +301,7 @@ def copy(g: Generator) -> Operation:
 
     def effect(model: Model) -> None:
         now = model.find(one)
-        copied = model.add(replace(now, name=new.name, member=new.member, id=new.id, is_running=False))
+        copied = model.add(replace(now, name=new.name, member=new.member, id=new.id, is_running=False, is_down=False))
         if snapshot:
             saved = need(now.snapshots.get(snapshot))
             copied.data = saved.data

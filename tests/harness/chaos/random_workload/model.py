@@ -96,6 +96,8 @@ class Item:
     Attributes:
         member: "" if any member is right.
         data: None where it cannot be observed, and for a volume that a backup leaves out.
+        is_down: It should run, but did not start, as without one of its volumes. A boot, an evacuation or a failover
+            tries again.
         entry: Its ID in the trash, once that has been seen.
         flavor: "app" for an application container, "block" for a block volume.
         id: Stays through renames, moves and the trash. The API does not show the daemon's own.
@@ -115,6 +117,7 @@ class Item:
     data: Markers | None = frozenset()
     snapshots: dict[str, Snapshot] = field(default_factory=dict)
     is_running: bool = False
+    is_down: bool = False
     is_trashed: bool = False
     entry: str = ""
     flavor: str = ""
@@ -172,6 +175,7 @@ class Item:
         if seen.data not in (None, self.data) or (checks_power and self.is_running != seen.is_running):
             return None
         result = replace(self.copy(), member=seen.member, entry=seen.entry, is_running=seen.is_running)
+        result.is_down = seen.is_down
         result.former = self.former | self.all_markers
         if self.is_trashed:  # The trash shows only the number of snapshots.
             result.unmodelled = frozenset(list(seen.snapshots)[len(self.snapshots) :])
@@ -321,7 +325,7 @@ class Model:
 
     def put_into_trash(self, item: Item) -> None:
         self.remove(item)
-        self.items.append(replace(item, is_trashed=True, is_running=False))
+        self.items.append(replace(item, is_trashed=True, is_running=False, is_down=False))
 
     def move(self, instance: Item, project: str, member: str) -> None:
         """Move an instance with its volumes, which no other instance may need and whose names must be free there.
@@ -425,8 +429,11 @@ class Model:
             return item
         may_move = is_protected or (self.is_scattered and not item.is_trashed)
         moved = replace(item, member="" if may_move else item.member)
-        if self.missing_disks(item):
+        # The step itself may have changed its disks.
+        if self.missing_disks(item) or self.missing_disks(replace(item, disks=seen.disks)):
             moved.is_running = item.is_running and seen.is_running  # It cannot start again after a fault.
+        if item.is_down and seen.is_running:
+            moved.is_running = True
         if leeway is _Leeway.MOVED:
             return moved
         if not (is_protected or self._has_new_data(item)):

@@ -183,6 +183,7 @@ def _instances(api: Daemon) -> Iterator[Item]:
                 entry["name"]: Snapshot(None, _disks(entry["expanded_devices"])) for entry in one["snapshots"] or ()
             },
             is_running=state == "Running",
+            is_down=state == "Stopped" and bool(one.get("failure")),
             disks=_disks(one["expanded_devices"]),
             config=one["expanded_config"],
             has_profile=PROFILE in one["profiles"],
