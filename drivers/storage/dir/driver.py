@@ -263,6 +263,7 @@ class Dir(Driver):
             raise RestoreRefused(f"Cannot replace the files of {volume}, which are unchanged: {error}") from error
         await fsutil.sync_directories(path.parent)
         await self._remove(before)
+        await fsutil.sync_directories(path.parent)  # Nothing would delete old files that a power cut brings back.
 
     async def delete_volume(self, volume: Volume) -> None:
         await self.delete_volumes([volume])

@@ -1,6 +1,4 @@
-about: A restore deletes the replaced files without a sync. After a power cut they are back, and nothing deletes
-  them.
-fails_with: leaked data
+about: The power fails just after a restore. The files that the restore has replaced do not come back.
 timing: 1
 steps:
 - - {event: request, kind: launch, choices: [false, false, m1, false, true, wi0, 1], through: m1}
