@@ -20,7 +20,7 @@ from lxdnode.node.records.members import MEMBERS
 from lxdnode.node.records.networks import PORT_BACKLOG
 from lxdnode.node.records.storage import VOLUME_BACKUPS
 from lxdnode.node.services import Services
-from lxdnode.node.storage import trash_volumes
+from lxdnode.node.storage import transfer, trash_volumes
 from lxdnode.raft.node import RaftNode
 
 _MINUTE = 60.0
@@ -82,6 +82,7 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
         when_ready(
             "volume-backups", storage.backups.expire, tables=[VOLUME_BACKUPS.name], interval=_MINUTE, pause=lambda: 0.5
         ),
+        when_ready("scratch-cleanup", storage.delete_stale_scratch, wakeup=transfer.cleanup_due),
         when_ready("trash", storage.volumes.trash.delete_due, tables=trash_volumes.TABLES, pause=lambda: 0.2),
         when_ready("image-replication", partial(parts.image_replicator.run, raft)),
         when_ready("failover", partial(instances.failover.run, raft)),

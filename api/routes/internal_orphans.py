@@ -35,4 +35,5 @@ async def adopt(request: ApiRequest) -> Response:
 @blueprint.api_route("POST", "/internal/unknown/forget", permission=Permission.ADMIN, body=OrphanSelection)
 async def forget(request: ApiRequest) -> Response:
     """Delete the selected orphaned volumes."""
-    return sync(await request.services.orphans.forget((await request.json(OrphanSelection)).names))
+    names = (await request.json(OrphanSelection)).names
+    return sync(await request.services.orphans.forget(names, request.caller.author))

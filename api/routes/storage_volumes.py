@@ -41,6 +41,7 @@ from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members.db import is_clustered, name_of
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects import restrictions
+from lxdnode.node.records.deletions import Moved
 from lxdnode.node.records.instances import INSTANCES, expand
 from lxdnode.node.records.members import STANDALONE
 from lxdnode.node.records.projects import IMAGES_FEATURE, VOLUMES_FEATURE, get_project, with_project
@@ -432,7 +433,7 @@ async def _move_to_member(request: ApiRequest, view: View, id: str, member: int,
         return forward(request, member)
     pool, old = volumes_db.locate(view, id)
     view.get_by_name(POOLS, body.pool or pool)
-    request.node.store.dry_run(lambda tx: volumes_db.mark_deleting(tx, tx.get_by_name(POOLS, pool), id))
+    request.node.store.dry_run(lambda tx: volumes_db.mark_deleting(tx, tx.get_by_name(POOLS, pool), id, Moved("")))
     project = request.project_for(VOLUMES_FEATURE, destination)
     new = msgspec.structs.replace(old, name=body.name or old.name, project=project)
     volumes_db.check_new("custom", new.name)

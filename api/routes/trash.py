@@ -19,6 +19,7 @@ from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects import trash
+from lxdnode.node.records.deletions import Requested
 from lxdnode.node.records.instances import Status
 from lxdnode.node.records.members import settings_of
 from lxdnode.node.records.projects import project_names
@@ -58,7 +59,8 @@ async def empty_trash(request: ApiRequest) -> Response:
     for kind in {entry.type for entry in entries.values()}:
         request.require(_DELETE[kind])
     for ids in in_batches(entries):
-        await request.transact(partial(trash.discard_settled, ids=ids, reason="deleted"), pure=True)
+        discard = partial(trash.discard_settled, ids=ids, reason="deleted", deletion=Requested(request.caller.author))
+        await request.transact(discard, pure=True)
     return empty()
 
 
@@ -137,7 +139,8 @@ async def delete_entry(request: ApiRequest) -> Response:
 
     def delete(tx: Tx) -> None:
         entry = tx.get(TRASH, id)
-        trash.delete(tx, request.project, id)  # First, so that another project's entry is not found.
+        # First, so that another project's entry is not found.
+        trash.delete(tx, request.project, id, request.caller.author)
         assert entry is not None
         request.require(_DELETE[entry.type])
 

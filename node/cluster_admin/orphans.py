@@ -46,7 +46,8 @@ from lxdnode.node.records.storage import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot
 from lxdnode.node.records.storage import Volume as Custom
 from lxdnode.node.records.trash import TRASH
 from lxdnode.node.state import Node
-from lxdnode.node.storage import name_reservations, recovery_files, volumes_db
+from lxdnode.node.storage import deletions, name_reservations, recovery_files, volumes_db
+from lxdnode.node.storage.deletions import Requested
 from lxdnode.node.storage.snapshots_db import check_name_available
 from lxdnode.node.store.tables import Tx, View
 
@@ -177,7 +178,7 @@ class Orphans:
         found |= custom
         return {part: found[part] for part in parts if part in found}
 
-    async def forget(self, names: Collection[str]) -> list[OrphanResult]:
+    async def forget(self, names: Collection[str], requestor: str) -> list[OrphanResult]:
         """Delete the named orphaned volumes."""
         await self._node.wait_until_ready()
         done = []
@@ -188,7 +189,7 @@ class Orphans:
                 try:
                     if orphan.volume.kind is Kind.CONTAINER and orphan.volume.name in running:
                         raise NodeError("the orphaned instance is running: adopt it, then stop and delete it")
-                    await self._delete(orphan)
+                    await self._delete(orphan, requestor)
                 except (NodeError, DriverError) as error:
                     item = OrphanResult(orphan.name, problem=str(error))
                 done.append(item)
@@ -215,10 +216,10 @@ class Orphans:
                 _check_not_reserved(self._node.store.view(), orphan)
             yield chosen
 
-    async def _delete(self, orphan: _Orphan) -> None:
+    async def _delete(self, orphan: _Orphan, requestor: str) -> None:
         """Delete an orphaned volume, and its symlink unless that points to a same-named instance in another pool."""
         driver = self._storage.driver(orphan.pool)
-        await driver.delete_volume(orphan.volume)
+        await deletions.delete_volume(driver, orphan.volume, Requested(requestor))
         instance = orphan.volume.name.partition("/")[0]
         link = self._node.directory / DIRECTORIES[orphan.volume.kind][0] / instance
         target = driver.path(Volume(orphan.volume.kind, instance))

@@ -24,6 +24,7 @@ from lxdnode.node.members import db as member_db
 from lxdnode.node.networks.external import moves as address_moves
 from lxdnode.node.projects import trash
 from lxdnode.node.reconcile.per_member_db import active_member_ids
+from lxdnode.node.records.deletions import Requested
 from lxdnode.node.records.instances import INSTANCES
 from lxdnode.node.records.members import MEMBERS, Member
 from lxdnode.node.records.networks import NETWORKS
@@ -172,7 +173,7 @@ class MemberRemovals:
                 if heir and (pool := tx.get(POOLS, entry.pool)) and registry.find(pool.driver).is_shared:
                     tx.put(TRASH, id, msgspec.structs.replace(entry, member=heir))
                 else:
-                    trash.discard(tx, [id], "member removed")
+                    trash.discard(tx, [id], "member removed", Requested())
 
         def left() -> list[str]:
             return [id for id, _entry in trash.on_member(node.store.view(), departing.number)]

@@ -36,7 +36,8 @@ from lxdnode.node.records.storage import (
 )
 from lxdnode.node.records.trash import TRASH
 from lxdnode.node.state import Node
-from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage import deletions, volumes_db
+from lxdnode.node.storage.deletions import Scratch
 from lxdnode.node.store.tables import Tx, View
 
 
@@ -175,7 +176,7 @@ def is_in_state_directory(pool: Pool) -> bool:
 
 async def _remove_if_empty(driver: Driver) -> None:
     """Undo a pool's creation. ZFS and LVM may have taken over a pool with volumes that this host had claimed before."""
-    await (driver.unmount() if await driver.volumes() else driver.delete())
+    await (driver.unmount() if await driver.volumes() else deletions.delete_pool(driver, Scratch()))
 
 
 def _recorded_volumes(tx: Tx, pool_id: str, pool: str) -> Iterator[tuple[Volume, Callable[[], None]]]:

@@ -42,6 +42,8 @@ from lxdnode.node.operations.cancellation import interruptible, point_of_no_retu
 from lxdnode.node.projects import restrictions
 from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, STATUS, STOPPED, Instance, Snapshot, expand
 from lxdnode.node.state import Node
+from lxdnode.node.storage import deletions
+from lxdnode.node.storage.deletions import Requested
 from lxdnode.node.storage.import_checks import trust_checkpoint, validate_volume
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.transfer import (
@@ -326,16 +328,18 @@ class Refreshes:
             if intent.image_keys is not None:
                 instance_db.record_rebuild(tx, id, intent.image_keys, intent.architecture)
 
+        reason = Requested(requestor)
         files = _pending_volume(instance, intent.stage)
         expanded = expand(self._node.store.view(), id)
         volume = await self._instances.root_volumes.sized_for_restore(instance, expanded, files)
-        await stage_for(self._storage.driver(pool), volume, files).commit()
+        await deletions.commit_stage(self._storage.driver(pool), files, volume, reason)
         await commit(record_files)
         await self._instances.root_volumes.apply_quota(expand(self._node.store.view(), id))
         for key in intent.lost:
-            if self._node.store.view().get(SNAPSHOTS, key, id):
-                await commit(partial(snapshot_db.mark_deleting, instance=id, id=key))
-                await self._delete_snapshot(id, key, commit)
+            if lost := self._node.store.view().get(SNAPSHOTS, key, id):
+                await commit(partial(snapshot_db.mark_deleting, instance=id, id=key, reason=reason))
+                await self._storage.snapshots.delete(pool, name, lost.name, reason)
+                await commit(partial(snapshot_db.delete_record, instance=id, id=key))
         for key, final in intent.gained.items():
             if snapshot_db.get(self._node.store.view(), id, key).phase == "pending":
                 await self._storage.snapshots.rename(pool, (name, _pending_name(key)), (name, final))
@@ -343,23 +347,15 @@ class Refreshes:
         await self._node.watermark.advance()  # Crash recovery from an older database state would delete the snapshots.
 
     async def _clean_up(self, id: str, intent: RefreshIntent) -> None:
-        """Delete the stage, the snapshots that are still pending, and the intent record of a refresh."""
+        """Delete the stage, the intent record and the partly created or partly deleted snapshots of a refresh."""
         if intent.is_complete:  # The commit cannot be repeated without the stage.
             await self._node.local_state.put(REFRESHES, id, msgspec.structs.replace(intent, is_complete=False))
         await self._stage(intents.current(self._node, id), intent).clean_up()
         self.cleanup.wakeup.set()
-        forget = partial(self._node.delete_records, request="delete record of snapshot")
-        for key in (*intent.gained, intent.stage):
-            if (snapshot := self._node.store.view().get(SNAPSHOTS, key, id)) and snapshot.phase == "pending":
-                await self._delete_snapshot(id, key, forget)
-        await self._node.local_state.delete(REFRESHES, id)
-
-    async def _delete_snapshot(
-        self, id: str, key: str, commit: Callable[[Callable[[Tx], None]], Awaitable[None]]
-    ) -> None:
-        instance, snapshot = intents.current(self._node, id), snapshot_db.get(self._node.store.view(), id, key)
-        await self._storage.snapshots.delete(instance.pool, instance.qualified_name, snapshot.name)
-        await commit(partial(snapshot_db.delete_record, instance=id, id=key))
+        await self._node.local_state.delete(REFRESHES, id)  # From now on, its pending snapshots are like any others.
+        for key in (*intent.gained, intent.stage, *intent.lost):
+            if (snapshot := self._node.store.view().get(SNAPSHOTS, key, id)) and snapshot.phase != "created":
+                await self._instances.removals.remove_snapshot(id, intents.current(self._node, id), key, snapshot)
 
     async def recover(self) -> None:
         """Finish or roll back the refreshes that a daemon crash interrupted."""

@@ -51,6 +51,7 @@ from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.records.instances import STOPPED, Snapshot, expand
 from lxdnode.node.records.storage import POOLS
 from lxdnode.node.state import Node
+from lxdnode.node.storage.deletions import Scratch
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.transfer import temporary_clone
 from lxdnode.node.store.tables import View
@@ -189,7 +190,7 @@ class RemoteCopies:
                 await self._instances.runner.resume_after_move(id)
         except (DriverError, NodeError):
             await self._instances.runner.kill_by_name(expand(self._node.store.view(), id).qualified_name)
-            await self._instances.delete(id, requestor)
+            await self._instances.delete(id, requestor, reason=Scratch())
             raise
 
     async def send(

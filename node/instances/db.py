@@ -38,6 +38,7 @@ from lxdnode.node.networks import nic_acls, nic_aliases
 from lxdnode.node.profiles import bounds
 from lxdnode.node.projects import limits, trash
 from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.deletions import RecordedReason
 from lxdnode.node.records.failover import FAILOVERS, HANDOVERS, discard_copies
 from lxdnode.node.records.instance_keys import INSTANCE_KEYS
 from lxdnode.node.records.instances import (
@@ -582,7 +583,7 @@ def check_deletable(instance: Expanded) -> None:
         raise NodeError(with_remedy(message, "Unset security.protection.delete first"))
 
 
-def mark_deleting(tx: Tx, id: str) -> None:
+def mark_deleting(tx: Tx, id: str, reason: RecordedReason) -> None:
     """Mark an instance as being deleted, so that its data is removed even if the daemon crashes.
 
     Raises:
@@ -590,7 +591,7 @@ def mark_deleting(tx: Tx, id: str) -> None:
     """
     instance = expand(tx, id)
     check_deletable(instance)
-    tx.put(INSTANCES, id, msgspec.structs.replace(instance.record, phase="deleting"))
+    tx.put(INSTANCES, id, msgspec.structs.replace(instance.record, phase="deleting", deletion=reason))
     discard_copies(tx, id)
 
 

@@ -15,6 +15,7 @@ from lxdnode.node.errors import AlreadyExists, NodeError, NotFound
 from lxdnode.node.instances.config.volatile import split
 from lxdnode.node.profiles import bounds
 from lxdnode.node.projects import restrictions
+from lxdnode.node.records.deletions import RecordedReason
 from lxdnode.node.records.instances import (
     INSTANCES,
     SNAPSHOTS,
@@ -236,10 +237,10 @@ def check_name_available(view: View, project: str, full: str) -> None:
         raise AlreadyExists(f"Name '{full}' already in use")
 
 
-def mark_deleting(tx: Tx, instance: str, id: str) -> None:
+def mark_deleting(tx: Tx, instance: str, id: str, reason: RecordedReason) -> None:
     """Mark a snapshot as being deleted, so that its volume is removed even if the daemon crashes."""
     snapshot = get(tx, instance, id)
-    tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, phase="deleting"), instance)
+    tx.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, phase="deleting", deletion=reason), instance)
 
 
 def delete_record(tx: Tx, instance: str, id: str) -> None:

@@ -18,7 +18,11 @@ _SYSLOG_PRIORITIES = {"critical": 2, "error": 3, "warning": 4, "info": 6, "debug
 
 
 def configure(level: str, logfile: str | None, listeners: Processor) -> None:
-    """Set up logging at `level` (debug, info or warning). `listeners` receives all records regardless of level."""
+    """Set up logging at `level` (debug, info or warning). `listeners` receives all records regardless of level.
+
+    A record with `at_any_level=True` is written whatever the level. That is for what an operator may need to trace
+    afterwards, but is no cause for a warning.
+    """
     min_level = getattr(logging, level.upper())
     out = os.open(logfile, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o640) if logfile else sys.stderr.fileno()
     render: list[Processor] = [structlog.processors.format_exc_info]
@@ -30,8 +34,7 @@ def configure(level: str, logfile: str | None, listeners: Processor) -> None:
     structlog.configure(
         processors=[
             structlog.processors.add_log_level,
-            listeners,
-            _level_filter(min_level),
+            _level_filter(min_level, listeners),
             *render,
         ],
         logger_factory=structlog.WriteLoggerFactory(cast(TextIO, _LogOutput(out))),
@@ -64,9 +67,11 @@ def _journal_renderer() -> Processor:
     return render
 
 
-def _level_filter(min_level: int) -> Processor:
-    def drop_lower(_logger: object, method: str, record: structlog.typing.EventDict) -> structlog.typing.EventDict:
-        if getattr(logging, str(record["level"]).upper(), logging.ERROR) < min_level:
+def _level_filter(min_level: int, listeners: Processor) -> Processor:
+    def drop_lower(logger: object, method: str, record: structlog.typing.EventDict) -> structlog.typing.EventDict:
+        at_any_level = record.pop("at_any_level", False)
+        listeners(logger, method, record)
+        if not at_any_level and getattr(logging, str(record["level"]).upper(), logging.ERROR) < min_level:
             raise structlog.DropEvent
         return record
 

@@ -146,7 +146,7 @@ class MoveRecovery:
             reason = await self._storage.retirement.retire([id], lambda _tx: None, "move instance")
         unused = intent.pool if has_moved else intent.target
         instance = get_instance(self._node, id)
-        await self._root_volumes.delete_from_pool(unused, intent.name, intent.snapshots, instance)
+        await self._root_volumes.delete_from_pool(unused, intent.name, intent.snapshots, instance, reason)
 
     async def remove_local_data(self, id: str, intent: MoveIntent) -> None:
         """Stop an instance that is on another member, and delete what its move has left here.
@@ -166,12 +166,12 @@ class MoveRecovery:
             await self._instances.runner.kill_by_name(intent.name)
             if self._storage.shared.is_shared(intent.pool):
                 del unused[id]
-                await self._root_volumes.release(created, intent.snapshots)
+                await self._root_volumes.release(created, intent.snapshots, deletions.Scratch())  # It deletes nothing.
         for volume, reason in (await self._reasons_to_delete(intent, unused)).items():
             if not self._is_unused(unused[volume][-1]):  # A client may have reused the name meanwhile.
                 continue
             if volume == id:
-                await self._root_volumes.release(created, intent.snapshots)
+                await self._root_volumes.release(created, intent.snapshots, reason)
             else:
                 driver = self._storage.driver(unused[volume][-1].pool)
                 await deletions.delete_volumes(driver, [part.on_host for part in unused[volume]], reason)
@@ -215,9 +215,8 @@ class MoveRecovery:
                 logger.warning("keeping the files of a lost volume (see lxd-node adopt)", volume=parts[-1].name)
         if unconfirmed:
             forget = partial(move_db.forget_copies, volumes=unconfirmed, member=node.member)
-            reasons |= dict.fromkeys(
-                unconfirmed, await self._storage.retirement.retire(unconfirmed, forget, "move instance")
-            )
+            retired = await self._storage.retirement.retire(unconfirmed, forget, "move instance")
+            reasons |= dict.fromkeys(unconfirmed, retired)
         return reasons
 
     def _is_discarded(self, id: str) -> bool:

@@ -65,7 +65,8 @@ from lxdnode.node.records.instances import INSTANCES, STATUS, Expanded, expand
 from lxdnode.node.records.projects import IMAGES_FEATURE, effective_project
 from lxdnode.node.records.storage import POOLS, VolumeSnapshot, to_driver_snapshot, to_driver_volume
 from lxdnode.node.state import Node
-from lxdnode.node.storage import disks, volumes_db
+from lxdnode.node.storage import deletions, disks, volumes_db
+from lxdnode.node.storage.deletions import Scratch
 from lxdnode.node.storage.import_checks import validate_volume
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.transfer import Receiver, keep_disk_attribute, size_of
@@ -326,7 +327,7 @@ class Restores:
                 driver, _Tree(backup, planned.saved.tree), sizes={"": size_of(volume)} if is_limited else {}
             )
             async with Rollback() as undo:
-                undo.add(f"delete {volume}", driver.delete_volume, volume)
+                undo.add(f"delete {volume}", deletions.delete_volume, driver, volume, Scratch())
                 with interruptible():
                     await receiver.receive({"": volume})
 
@@ -375,7 +376,9 @@ class Restores:
         intent = progress.intent
         if intent.phase == "decided":
             for id, stage in intent.stages.items():
-                await self._volume_snapshots.decide_restore(id, RestoreIntent(stage, must_finish=True))
+                await self._volume_snapshots.decide_restore(
+                    id, RestoreIntent(stage, must_finish=True, requestor=intent.requestor)
+                )
             for root in intent.replaced:
                 await self._instances.refreshes.decide(root.instance)
             await progress.save(msgspec.structs.replace(intent, phase="committing"))
@@ -426,17 +429,19 @@ class Restores:
                 await self._mark(intent, {root.instance: root.old_mark})
                 if intent.snapshot:
                     with suppress(NotFound):
-                        await self._instances.snapshots.delete(root.instance, intent.snapshot, intent.requestor)
+                        await self._instances.snapshots.delete(
+                            root.instance, intent.snapshot, intent.requestor, Scratch()
+                        )
         for id in self._local_volumes(intent.stages):
             await self._volume_snapshots.delete_incomplete(id)
             if intent.snapshot:
                 with suppress(NotFound):
-                    await self._volume_snapshots.delete(id, intent.snapshot, intent.requestor)
+                    await self._volume_snapshots.delete(id, intent.snapshot, intent.requestor, Scratch())
         for id in self._local_volumes(intent.created):
             view = self._node.store.view()
             if not any(disks.users(view, id)):  # Otherwise somebody has taken it into use.
                 await self._storage.volumes.delete(
-                    volumes_db.locate(view, id)[0], id, intent.requestor, despite_profiles=True
+                    volumes_db.locate(view, id)[0], id, intent.requestor, reason=Scratch(), despite_profiles=True
                 )
 
     async def _delete_instance(self, intent: _Intent, id: str) -> None:
@@ -448,7 +453,7 @@ class Restores:
         if is_true(expand(view, id).config.get(_PROTECTION)):
             change = partial(_unprotect, id=id)
             await self._node.store.transact(change, requestor=intent.requestor, request=f"restore {intent.backup}")
-        await self._instances.lifecycle.delete(id, intent.requestor)
+        await self._instances.lifecycle.delete(id, intent.requestor, reason=Scratch())
 
     def _is_here(self, instance: str) -> bool:
         record = self._node.store.view().get(INSTANCES, instance)

@@ -24,6 +24,7 @@ from lxdnode.node.machinery.budgets import RECORDS
 from lxdnode.node.projects import limits, record_budget
 from lxdnode.node.projects.restrictions import is_restricted
 from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.deletions import Expired, RecordedReason, Requested
 from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, Instance, InstanceIndex
 from lxdnode.node.records.projects import (
     PROJECTS,
@@ -240,7 +241,7 @@ def finish_restore(tx: Tx, id: str, name: str) -> None:
 # Removing entries
 
 
-def delete(tx: Tx, project: str, id: str) -> None:
+def delete(tx: Tx, project: str, id: str, requestor: str) -> None:
     """Discard an entry at a client's request. That may be the only way to finish a deletion whose rename fails.
 
     Raises:
@@ -252,20 +253,20 @@ def delete(tx: Tx, project: str, id: str) -> None:
         raise _not_found()
     if entry.in_transit and tx.get(CONTENTS, id) is not None:
         raise Invalid(f'Cannot delete "{entry.name}" from the trash: it is being restored')
-    discard(tx, [id], "deleted")
+    discard(tx, [id], "deleted", Requested(requestor))
 
 
-def discard(tx: Tx, ids: Iterable[str], reason: str) -> None:
-    """Have the data of entries deleted by their members. `reason` is for the lifecycle event."""
+def discard(tx: Tx, ids: Iterable[str], reason: str, deletion: RecordedReason) -> None:
+    """Have the data of entries deleted by their members. `reason` is for the event, and `deletion` for the log."""
     for id in ids:
         if entry := keeping(tx, id):
-            tx.put(TRASH, id, msgspec.structs.replace(entry, is_discarded=True))
+            tx.put(TRASH, id, msgspec.structs.replace(entry, deletion=deletion))
             _event(tx, "trash-entry-deleted", id, entry, reason=reason)
 
 
-def discard_settled(tx: Tx, ids: Iterable[str], reason: str) -> None:
+def discard_settled(tx: Tx, ids: Iterable[str], reason: str, deletion: RecordedReason) -> None:
     """Like `discard`, but skip the entries whose restore has begun since the caller chose them."""
-    discard(tx, [id for id in ids if (entry := tx.get(TRASH, id)) and not entry.in_transit], reason)
+    discard(tx, [id for id in ids if (entry := tx.get(TRASH, id)) and not entry.in_transit], reason, deletion)
 
 
 def delete_records(tx: Tx, id: str) -> None:
@@ -325,7 +326,7 @@ def _follow_up(tx: Tx, project: str) -> None:
 def make_room(tx: Tx, project: str) -> None:
     """Discard the entries that do not fit into a project's limits beside its live objects."""
     excess = list(_excess(tx.peek, project))
-    discard_settled(tx, excess[-_MAX_DISCARDS:], "limit")
+    discard_settled(tx, excess[-_MAX_DISCARDS:], "limit", Expired("the limits of the project's trash"))
     if len(excess) > _MAX_DISCARDS:
         _follow_up(tx, project)
 

@@ -17,6 +17,7 @@ from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.linux.idmap import IdMap, decode
 from lxdnode.node.errors import NotFound, instance_busy
+from lxdnode.node.records.deletions import RecordedReason
 from lxdnode.node.records.networks import find_network, network_project
 from lxdnode.node.records.profiles import PROFILES, Profile
 from lxdnode.node.records.projects import qualify, split_qualified
@@ -61,6 +62,7 @@ class Instance(Record, frozen=True):
         created_at: Unix timestamp.
         type: The instance type, which selects the driver. It never changes.
         is_temporary: It is the copy of a restore test, which its member deletes. So it never leaves that member.
+        deletion: Why the instance is in the phase `deleting`.
     """
 
     name: str
@@ -81,6 +83,7 @@ class Instance(Record, frozen=True):
     project: str = DEFAULT_PROJECT
     type: str = CONTAINER
     is_temporary: bool = False
+    deletion: RecordedReason | None = None
 
     @property
     def qualified_name(self) -> str:
@@ -150,6 +153,7 @@ class Snapshot(Record, frozen=True):
         volume: Configuration of the root volume. None in snapshots that predate this field.
         expires_at: 0 for never.
         attached: The IDs of the custom volumes that `devices` attached, by device name, as far as they are known.
+        deletion: Why the snapshot is in the phase `deleting`.
     """
 
     name: str
@@ -167,6 +171,7 @@ class Snapshot(Record, frozen=True):
     volume_description: str = ""
     expires_at: float = 0.0
     attached: dict[str, str] = {}
+    deletion: RecordedReason | None = None
 
 
 class Backup(Record, frozen=True):

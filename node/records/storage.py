@@ -13,6 +13,7 @@ from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.storage import keys, registry
 from lxdnode.drivers.storage.base import ContentType, Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
+from lxdnode.node.records.deletions import Moved, RecordedReason
 from lxdnode.node.records.members import MEMBERS, STANDALONE
 from lxdnode.node.records.per_member import ClusterResource, ErrorMessages, ResourceType
 from lxdnode.node.records.projects import qualify
@@ -42,6 +43,7 @@ class Volume(Record, frozen=True):
         project: Image volumes are shared by all projects, and recorded in the default one.
         reserved_by: The server key, such as `storage.images_volume`, that makes the daemon use the volume, or "".
         created_at: Unix timestamp, or 0 if it is unknown.
+        deletion: Why the volume is in the phase `deleting`.
     """
 
     name: str
@@ -55,6 +57,7 @@ class Volume(Record, frozen=True):
     project: str = DEFAULT_PROJECT
     reserved_by: str = ""
     created_at: float = 0.0
+    deletion: RecordedReason | Moved | None = None
 
     @property
     def is_block(self) -> bool:
@@ -83,7 +86,7 @@ class VolumeSnapshot(Record, frozen=True):
     """Database record of a custom volume snapshot, keyed by volume ID and snapshot ID.
 
     `config` is the volume's configuration at the time of the snapshot. Times are Unix timestamps, and an `expires_at`
-    of 0 means never.
+    of 0 means never. `deletion` says why the snapshot is in the phase `deleting`.
     """
 
     name: str
@@ -92,6 +95,7 @@ class VolumeSnapshot(Record, frozen=True):
     created_at: float = 0.0
     expires_at: float = 0.0
     phase: VolumePhase = "created"
+    deletion: RecordedReason | None = None
 
 
 class VolumeBackup(Record, frozen=True):

@@ -2,6 +2,7 @@
 
 from typing import Literal
 
+from lxdnode.node.records.deletions import RecordedReason
 from lxdnode.node.records.instances import Instance, Status
 from lxdnode.node.records.storage import Volume
 from lxdnode.node.store.tables import Record, Table
@@ -20,7 +21,7 @@ class Entry(Record, frozen=True):
         size: Bytes that the object allocated from `limits.disk`, or 0 if it had no size.
         record_size: Bytes that its records count towards `limits.database`.
         in_transit: The object has a record too, because it is being deleted or restored.
-        is_discarded: The data is to be deleted. This is final.
+        deletion: Why the data is to be deleted, once the entry has been discarded. This is final.
     """
 
     type: EntryType
@@ -35,7 +36,11 @@ class Entry(Record, frozen=True):
     size: int = 0
     record_size: int = 0
     in_transit: bool = True
-    is_discarded: bool = False
+    deletion: RecordedReason | None = None
+
+    @property
+    def is_discarded(self) -> bool:
+        return self.deletion is not None
 
 
 class Contents(Record, frozen=True):

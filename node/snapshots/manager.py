@@ -1,5 +1,6 @@
 """Create, rename, delete and restore snapshots of this member's instances, with crash recovery."""
 
+import time
 import uuid
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
@@ -29,6 +30,7 @@ from lxdnode.node.instances.volumes.volume_layout import root_volume
 from lxdnode.node.machinery.local_state import log_recovery_errors
 from lxdnode.node.machinery.locks import Action
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
+from lxdnode.node.records.deletions import Expired, RecordedReason, Requested
 from lxdnode.node.records.instances import INSTANCES, Instance, expand
 from lxdnode.node.records.instances import SNAPSHOTS as SNAPSHOT_RECORDS
 from lxdnode.node.state import Node
@@ -110,8 +112,8 @@ class Snapshots:
             await self._volumes.check_no_orphan(owner.pool, owner.qualified_name, name)
             request = f"snapshot {owner.qualified_name}/{name}"
             await self._node.store.transact(reserve, requestor=requestor, request=request, waits=True)
-            undo.add("delete the snapshot record", self._delete_record, instance, id)
-            undo.add("delete the snapshot volume", self._volumes.delete, owner.pool, owner.qualified_name, name)
+            pending = snapshot_db.get(self._node.store.view(), instance, id)
+            undo.add("delete the snapshot", self._instances.removals.remove_snapshot, instance, owner, id, pending)
             async with self._with_checkpoint(instance, stateful):
                 freeze = None if stateful else freezer_for(self._instances.runner.live(instance))
                 with interruptible():
@@ -178,20 +180,25 @@ class Snapshots:
             )
         await self._clear_intent(id)
 
-    async def delete(self, instance: str, name: str, requestor: str, expired_by: float | None = None) -> None:
-        """Delete a snapshot. If `expired_by` is given, delete it only if it has expired by that Unix time."""
+    async def delete(self, instance: str, name: str, requestor: str, reason: RecordedReason | None = None) -> None:
+        """Delete a snapshot.
+
+        Args:
+            reason: Why, unless `requestor` has asked for the deletion. With `Expired`, the snapshot must be due.
+        """
+        is_expiry = isinstance(reason, Expired)
 
         def mark_deleting(tx: Tx, id: str) -> None:
             current(self._node, instance, tx)
             # Checked in the transaction: another member may have postponed the expiry.
-            if expired_by is not None and not 0 < snapshot_db.get(tx, instance, id).expires_at <= expired_by:
+            if is_expiry and not 0 < snapshot_db.get(tx, instance, id).expires_at <= time.time():
                 raise Superseded(f'Snapshot "{name}" was not deleted: its expiry date has changed')
-            snapshot_db.mark_deleting(tx, instance, id)
+            snapshot_db.mark_deleting(tx, instance, id, reason or Requested(requestor))
 
-        async with self._instances.queued(instance, Action.DELETE_SNAPSHOT if expired_by is None else Action.SCHEDULED):
+        async with self._instances.queued(instance, Action.SCHEDULED if is_expiry else Action.DELETE_SNAPSHOT):
             self._instances.check_not_pinned(instance)
             owner, id = self._get_instance(instance), self._find(instance, name)
-            if expired_by is None:
+            if not is_expiry:
                 await self._volumes.check_delete(owner.pool, owner.qualified_name, name)
             await self._node.store.transact(
                 partial(mark_deleting, id=id),
@@ -199,8 +206,7 @@ class Snapshots:
                 request=f"delete snapshot {owner.qualified_name}/{name}",
                 waits=True,
             )
-            await self._volumes.delete(owner.pool, owner.qualified_name, name)
-            await self._delete_record(instance, id)
+            await self._remove(instance, owner, id)
 
     async def restore(self, instance: str, name: str, stateful: bool, requestor: str) -> None:
         """Restore an instance's files and configuration from a snapshot.
@@ -298,18 +304,21 @@ class Snapshots:
         async def apply_quota() -> None:
             await self._instances.root_volumes.apply_quota(expand(self._node.store.view(), instance))
 
+        reason = Requested(requestor)
         request = f"restore snapshot {owner.qualified_name}/{snapshot.name}"
         async with Rollback() as undo:
             # On `dir` and btrfs, the restored files are a new volume that lacks the present quota.
             undo.add("apply the quota", apply_quota)
             try:
-                await self._volumes.restore(owner.pool, owner.qualified_name, snapshot.name, volume.config, note_change)
+                await self._volumes.restore(
+                    owner.pool, owner.qualified_name, snapshot.name, volume.config, reason, note_change
+                )
                 await self._node.local_state.delete(SHIFTS, instance)
                 if not stateful:
                     await self._instances.runner.checkpoint_store.delete(instance)
                 # Their data is gone, so no record may list them as available. One transaction cannot hold many.
                 for newer in lost:
-                    mark_deleting = partial(snapshot_db.mark_deleting, instance=instance, id=newer)
+                    mark_deleting = partial(snapshot_db.mark_deleting, instance=instance, id=newer, reason=reason)
                     await self._node.store.transact_until_committed(mark_deleting, requestor=requestor, request=request)
                 await self._node.store.transact_until_committed(write, requestor=requestor, request=request)
             except Exception as error:
@@ -321,10 +330,9 @@ class Snapshots:
                 ) from error
             self._maas.schedule_sync(expand(self._node.store.view(), instance), expand(view, instance))
             await apply_quota()
-        for newer, name in lost.items():
-            await self._volumes.delete(owner.pool, owner.qualified_name, name)
+        for newer in lost:
             with suppress(Unavailable):  # The deletion is queued, and the restore is complete without it.
-                await self._delete_record(instance, newer)
+                await self._remove(instance, owner, newer)
 
     # Crash recovery
 
@@ -350,8 +358,7 @@ class Snapshots:
         incomplete = snapshot_db.unfinished(self._node.store.view(), self._node.member)
         for instance, owner, id, snapshot in list(incomplete):
             with log_recovery_errors(snapshot=f"{owner.name}/{snapshot.name}"):
-                await self._volumes.delete(owner.pool, owner.qualified_name, snapshot.name)
-                await self._delete_record(instance, id)
+                await self._instances.removals.remove_snapshot(instance, owner, id, snapshot)
 
     async def _recover_intent(self, id: str, intent: SnapshotIntent) -> None:
         if intent.work == "rename":
@@ -367,10 +374,9 @@ class Snapshots:
     async def _clear_intent(self, id: str) -> None:
         await self._node.local_state.delete(SNAPSHOTS, id, durably=True)
 
-    async def _delete_record(self, instance: str, id: str) -> None:
-        await self._node.delete_records(
-            lambda tx: snapshot_db.delete_record(tx, instance, id), "delete record of snapshot"
-        )
+    async def _remove(self, instance: str, owner: Instance, id: str) -> None:
+        snapshot = snapshot_db.get(self._node.store.view(), instance, id)
+        await self._instances.removals.remove_snapshot(instance, owner, id, snapshot)
 
     def _get_instance(self, instance: str) -> Instance:
         record = self._node.store.view().get(INSTANCES, instance)

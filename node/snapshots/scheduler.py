@@ -22,6 +22,7 @@ from lxdnode.node.machinery.locks import Action
 from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.projects import restrictions
 from lxdnode.node.reconcile.schedules import CLOCK_ERROR, Job, JobScheduler, first_expiry
+from lxdnode.node.records.deletions import Expired
 from lxdnode.node.records.failover import pending_handover
 from lxdnode.node.records.instances import (
     BACKUPS,
@@ -131,7 +132,7 @@ class Scheduler:
             if 0 < snapshot.expires_at <= time.time():
                 await self._until_idle(id)
                 async with self.jobs.turn(expand(self._node.store.view(), id).project):
-                    await self._snapshots.delete(id, snapshot.name, self._requestor, expired_by=time.time())
+                    await self._snapshots.delete(id, snapshot.name, self._requestor, Expired("its expiry date"))
 
     async def _expire_backups(self, id: str) -> None:
         for backup_id, backup in backup_db.instances.list_backups(self._node.store.view(), id):

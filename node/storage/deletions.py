@@ -5,40 +5,22 @@ enforces. Each call states its `Reason`. Where no reason holds, the data must st
 volume or as diverged data. The functions raise `DriverError` or `OSError`, and can be repeated.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 import structlog
 
-from lxdnode.drivers.storage.base import Driver, Volume
+from lxdnode.drivers.restic.repository import Repository
+from lxdnode.drivers.storage.base import Driver, Hook, Volume, no_hook
+from lxdnode.drivers.storage.refresh import stage_for
 from lxdnode.drivers.storage.replicas import Replicas
+from lxdnode.node.machinery.work_queue import JobKind, Work, WorkQueue
+from lxdnode.node.records.deletions import Expired as Expired
+from lxdnode.node.records.deletions import Requested as Requested
+from lxdnode.node.records.deletions import Scratch as Scratch
 
 logger = structlog.get_logger(__name__)
-
-
-@dataclass(frozen=True)
-class Requested:
-    """A user has asked for the deletion, or has made the instance ephemeral. `requestor` is "" if it is unknown."""
-
-    requestor: str = ""
-
-    def __str__(self) -> str:
-        return f"requested by {self.requestor or 'a user'}"
-
-
-@dataclass(frozen=True)
-class Expired:
-    """A retention period has ended, or the trash is over its limit. `rule` names which, such as `snapshots.expiry`."""
-
-    rule: str
-
-    def __str__(self) -> str:
-        return f"expired by {self.rule}"
-
-
-@dataclass(frozen=True)
-class Scratch:
-    """The data is temporary or a cache, or the work that has created it is being undone."""
 
 
 @dataclass(frozen=True)
@@ -63,10 +45,19 @@ class Retired:
 Reason = Requested | Expired | Scratch | Replaced | Retired
 
 
+@dataclass(frozen=True)
+class UnneededBackup:
+    """An off-site backup that is to be deleted, with the IDs of its restic snapshots."""
+
+    id: str
+    snapshots: Sequence[str]
+    reason: Reason
+
+
 def _log(reason: Reason, what: str, **details: object) -> None:
     """Log a deletion before it begins, so that the log explains even one that a crash has cut short."""
     if not isinstance(reason, Scratch | Replaced):
-        logger.info(f"deleting {what}", reason=str(reason), **details)
+        logger.info(f"deleting {what}", reason=str(reason), at_any_level=True, **details)
 
 
 async def delete_volume(driver: Driver, volume: Volume, reason: Reason) -> None:
@@ -87,3 +78,54 @@ async def prune_replicas(replicas: Replicas, set_name: str, kept: Collection[str
     if not isinstance(reason, Scratch | Replaced) and set_name in await replicas.sets():
         _log(reason, "a replica", set=set_name)
     await replicas.prune(set_name, kept)
+
+
+async def delete_leftovers(driver: Driver) -> None:
+    """Delete the temporary data that a driver has made for transfers which a daemon crash has interrupted."""
+    await driver.delete_leftovers()
+
+
+async def delete_pool(driver: Driver, reason: Reason) -> None:
+    """Delete a pool. The caller makes sure that it has no orphaned volumes."""
+    _log(reason, "a storage pool", pool=driver.pool)
+    await driver.delete()
+
+
+async def restore_volume(
+    driver: Driver, snapshot: Volume, volume: Volume, reason: Reason, before_change: Hook = no_hook
+) -> None:
+    """Replace the files of a volume with those of a snapshot. See `Driver.restore_volume`."""
+    _log(reason, "the present files of a volume", pool=driver.pool, volume=str(volume))
+    await driver.restore_volume(snapshot, volume, before_change=before_change)
+
+
+async def commit_stage(driver: Driver, staged: Volume, volume: Volume, reason: Reason) -> None:
+    """Replace the files of an instance's volume with those that a refresh or a rebuild has put into `staged`."""
+    _log(reason, "the present files of a volume", pool=driver.pool, volume=str(volume))
+    await stage_for(driver, volume, staged).commit()
+
+
+async def forget_backups(repository: Repository, target: str, backups: Collection[UnneededBackup]) -> None:
+    """Delete off-site backups from the repository of the target with the name `target`."""
+    for backup in backups:
+        _log(backup.reason, "an off-site backup", target=target, backup=backup.id)
+    await repository.forget([snapshot for backup in backups for snapshot in backup.snapshots])
+
+
+async def prune_repository(repository: Repository) -> None:
+    """Free the data in a repository that no backup refers to."""
+    await repository.prune()
+
+
+@contextmanager
+def retried(jobs: WorkQueue, kind: JobKind, id: str, finish: Work) -> Iterator[None]:
+    """If the block's deletion fails, raise its error, and have `finish(id)` run in the background until it succeeds.
+
+    The caller holds the object's lock. `finish` takes that lock, and deletes what the records then still call for.
+    """
+    try:
+        yield
+    except Exception:
+        if not jobs.has(kind, id):  # A request from within the job itself would defeat its backoff.
+            jobs.request(kind, id, finish, kind.first_retry)
+        raise

@@ -14,6 +14,7 @@ from lxdnode.node.records.images import IMAGES
 from lxdnode.node.records.storage import POOLS
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage.deletions import Scratch
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.volumes import Volumes
 from lxdnode.node.store.tables import DEFAULT_PROJECT
@@ -49,7 +50,7 @@ class ImageVolumes:
         async with self._node.locks.hold_named(f"image:{fingerprint}:{pool}", "unpack"):
             id = self._find(pool_id, fingerprint)
             if id and not await self._volumes.exists(pool, fingerprint):  # It was deleted manually.
-                await self._volumes.delete(pool, id, self._requestor)
+                await self._volumes.delete(pool, id, self._requestor, reason=Scratch())
                 id = None
             if id is None:
                 await self._volumes.unpack(pool, await self.content(fingerprint), self._requestor)
@@ -79,7 +80,7 @@ class ImageVolumes:
         for pool_id, pool in view.all(POOLS):
             if id := self._find(pool_id, fingerprint):
                 async with self._pools.mount_lock(pool.name):
-                    await self._volumes.delete(pool.name, id, self._requestor)
+                    await self._volumes.delete(pool.name, id, self._requestor, reason=Scratch())
 
     @property
     def _requestor(self) -> str:

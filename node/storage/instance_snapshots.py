@@ -8,7 +8,8 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage.base import Freezer, Hook, Kind, Volume
 from lxdnode.node.state import Node
-from lxdnode.node.storage import transfer
+from lxdnode.node.storage import deletions, transfer
+from lxdnode.node.storage.deletions import Reason, Scratch
 from lxdnode.node.storage.pools import Pools, recover_volume_rename
 
 SNAPSHOTS = "snapshots"
@@ -63,7 +64,7 @@ class SnapshotVolumes:
         volume = Volume(Kind.CONTAINER, name, {"size": size})
         async with Rollback() as undo:
             await transfer.copy(driver, origin, [_volume(source, snapshot)], [volume])
-            undo.add(f"delete {volume}", driver.delete_volume, volume)
+            undo.add(f"delete {volume}", deletions.delete_volume, driver, volume, Scratch())
             self._pools.link(name, driver.path(volume))
 
     async def check_restore(self, pool: str, volume: Volume, name: str, deleted: Iterable[str], size: int = 0) -> None:
@@ -77,22 +78,22 @@ class SnapshotVolumes:
         await self._pools.driver(pool).check_restore(_volume(volume.name, name), volume, size, lost)
 
     async def restore(
-        self, pool: str, instance: str, name: str, config: Mapping[str, str], before_change: Hook
+        self, pool: str, instance: str, name: str, config: Mapping[str, str], reason: Reason, before_change: Hook
     ) -> None:
         """Restore an instance's root volume from a snapshot, keeping the volume's configuration.
 
         This is safe to repeat after a crash. Until `before_change` is called, the files are unchanged.
         """
         volume = Volume(Kind.CONTAINER, instance, config)
-        await self._pools.driver(pool).restore_volume(_volume(instance, name), volume, before_change=before_change)
+        await deletions.restore_volume(self._pools.driver(pool), _volume(instance, name), volume, reason, before_change)
 
     async def check_delete(self, pool: str, instance: str, name: str) -> None:
         """Raise DriverError if another program still needs an instance snapshot's volume."""
         await self._pools.driver(pool).check_delete([_volume(instance, name)])
 
-    async def delete(self, pool: str, instance: str, name: str) -> None:
+    async def delete(self, pool: str, instance: str, name: str, reason: Reason) -> None:
         """Delete an instance snapshot's volume, if it exists."""
-        await self._pools.driver(pool).delete_volume(_volume(instance, name))
+        await deletions.delete_volume(self._pools.driver(pool), _volume(instance, name), reason)
         self.link(pool, instance)
 
     async def rename(self, pool: str, old: tuple[str, str], new: tuple[str, str]) -> None:

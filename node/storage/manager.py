@@ -27,8 +27,9 @@ from lxdnode.node.records.instances import Expanded, Instance
 from lxdnode.node.records.projects import qualify, split_qualified
 from lxdnode.node.records.storage import KIND, POOLS, VOLUMES, Pool, to_driver_volume
 from lxdnode.node.state import Node
-from lxdnode.node.storage import backup_db, disks, transfer, volumes_db
+from lxdnode.node.storage import backup_db, deletions, disks, transfer, volumes_db
 from lxdnode.node.storage.daemon_storage import DaemonStorage
+from lxdnode.node.storage.deletions import Reason, Scratch
 from lxdnode.node.storage.image_volumes import ImageVolumes
 from lxdnode.node.storage.import_checks import CheckpointValidator
 from lxdnode.node.storage.instance_snapshots import SnapshotVolumes, instance_volumes
@@ -57,7 +58,7 @@ class Storage(Pools):
     def __init__(self, node: Node, images: Images) -> None:
         super().__init__(node)
         self.retirement = Retirement(node, self)
-        self.volumes = Volumes(node, self)
+        self.volumes = Volumes(node, self, self.retirement)
         self.copies = VolumeCopies(node, self, self.volumes)
         self.migrations = VolumeMigrations(node, self.volumes.snapshots, self.copies)
         self.usage_monitor = UsageMonitor(self.mounted_drivers)
@@ -231,7 +232,7 @@ class Storage(Pools):
                 content = await self._image_volumes.content(image) if image is not None else None
                 content = content and self.disk_limit(pool, project).bounded(content, volume, parse_size(size))
                 path = await driver.create_volume(volume, image=content)
-            undo.add(f"delete {volume}", driver.delete_volume, volume)
+            undo.add(f"delete {volume}", deletions.delete_volume, driver, volume, Scratch())
             self.link(name, path)
         return path
 
@@ -332,9 +333,21 @@ class Storage(Pools):
                 await transfer.delete_stale(driver)
         await self.volumes.recover()
 
-    async def delete_instance(self, pool: str, name: str, snapshots: Iterable[str]) -> None:
+    async def delete_stale_scratch(self) -> None:
+        """Delete the temporary volumes that nothing uses any longer. A pool that fails does not hold up the others."""
+        failures = []
+        for driver in self.mounted_drivers():
+            try:
+                async with self.mount_lock(driver.pool):
+                    await transfer.delete_stale(driver)
+            except (DriverError, OSError) as error:
+                failures.append(error)
+        if failures:
+            raise failures[0]
+
+    async def delete_instance(self, pool: str, name: str, snapshots: Iterable[str], reason: Reason) -> None:
         """Delete the volumes of an instance and the named snapshots, ignoring any that do not exist."""
-        await self.driver(pool).delete_volumes(instance_volumes(name, snapshots))
+        await deletions.delete_volumes(self.driver(pool), instance_volumes(name, snapshots), reason)
         self.snapshots.link(pool, name)
         self.unlink(name)
 

@@ -21,6 +21,7 @@ from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.migration_protocol.messages import Snapshot
 from lxdnode.node.migration_protocol.session import Sink, StreamSource
 from lxdnode.node.state import Node
+from lxdnode.node.storage import deletions
 from lxdnode.node.storage.import_checks import CheckpointValidator, validate_volume
 from lxdnode.node.storage.instance_snapshots import instance_volumes
 from lxdnode.node.storage.pools import Pools
@@ -172,7 +173,7 @@ class OptimizedTransfer:
                 await stream_format.delete_scratch(self._scratch)
         for driver in self._pools.mounted_drivers():
             with log_recovery_errors(pool=driver.pool):
-                await driver.delete_leftovers()
+                await deletions.delete_leftovers(driver)
 
 
 async def consume_and_sync(path: Path, consume: Consumer, chunks: AsyncIterator[bytes]) -> None:

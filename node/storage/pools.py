@@ -24,7 +24,8 @@ from lxdnode.node.projects import trash
 from lxdnode.node.reconcile.per_member import ResourceReconciler
 from lxdnode.node.records.storage import NOUN, POOLS, RECOVER, Pool, Volume, to_driver_volume
 from lxdnode.node.state import Node
-from lxdnode.node.storage import recovery_files
+from lxdnode.node.storage import deletions, recovery_files
+from lxdnode.node.storage.deletions import Requested, Scratch
 from lxdnode.node.storage.disk_limits import DiskLimit
 from lxdnode.node.store.tables import View
 
@@ -98,7 +99,8 @@ class Pools(ResourceReconciler[Pool]):
         async with self.mount_lock(record.name):
             is_own = record.member_state(self._node.member).state == "created" and not pool.is_shared
             if is_own and not await self._has_orphans(record):
-                await pool.delete()
+                is_failed_join = record.phase != "deleting" and self._leaving_raft is None
+                await deletions.delete_pool(pool, Scratch() if is_failed_join else Requested())
             else:
                 await pool.unmount()
         self._drivers.pop(record.name, None)
@@ -131,7 +133,9 @@ class Pools(ResourceReconciler[Pool]):
         """Delete this member's trashed volumes from a mounted pool. A new pool may already have its name."""
         view = self._node.store.view()
         for id in (id for id, pool in view.all(POOLS) if (pool.name, pool.phase) == (record.name, record.phase)):
-            await driver.delete_volumes(list(trash.volumes_in_pool(view, id, self._node.member)))
+            await deletions.delete_volumes(
+                driver, list(trash.volumes_in_pool(view, id, self._node.member)), Requested()
+            )
 
     async def retry_mounts(self, names: Collection[str]) -> None:
         """Try to mount those of the named pools that have failed to mount, without waiting for the next retry.

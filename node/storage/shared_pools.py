@@ -26,7 +26,8 @@ from lxdnode.node.members.db import is_clustered
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.records.storage import KIND, NOUN, POOLS, RECOVER, VOLUMES, Pool, to_driver_volume
 from lxdnode.node.state import Node
-from lxdnode.node.storage import disks, pools_db, recovery_files, volumes_db
+from lxdnode.node.storage import deletions, disks, pools_db, recovery_files, volumes_db
+from lxdnode.node.storage.deletions import Requested, Scratch
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.volume_snapshots import check_no_pending_shift, is_being_restored
 from lxdnode.node.store.tables import Tx
@@ -112,7 +113,7 @@ class SharedPools:
         Without quorum it is kept, because the creation may still commit. A repeated request reuses it.
         """
         if await self._is_unused(pool.name, config):
-            await find(pool.driver)(self._node.directory, pool.name, config).delete()
+            await deletions.delete_pool(find(pool.driver)(self._node.directory, pool.name, config), Scratch())
 
     async def remove(self, pool: Pool, trashed: Sequence[HostVolume]) -> None:
         """Delete a shared pool's backing store after all members have released the pool.
@@ -124,12 +125,12 @@ class SharedPools:
             trashed: The volumes that the trash had in the pool, which are deleted first.
         """
         if find(pool.driver).is_shared and await self._is_unused(pool.name, pool.config):
-            await self._pools.driver_of(pool).delete_volumes(trashed)
+            await deletions.delete_volumes(self._pools.driver_of(pool), trashed, Requested())
             store = pool.config.get(_BACKING_STORE_KEY, pool.name)
             if any(other.config.get(_DATA_STORE_KEY) == store for _id, other in self._node.store.view().all(POOLS)):
                 logger.warning("keeping the backing store of a storage pool: it is a data pool", pool=pool.name)
             else:
-                await self._pools.driver_of(pool).delete()
+                await deletions.delete_pool(self._pools.driver_of(pool), Requested())
 
     async def _is_unused(self, name: str, config: Mapping[str, str]) -> bool:
         """Return whether the cluster confirms that no pool has this name or uses the same backing store."""

@@ -15,6 +15,7 @@ from lxdnode.drivers.storage.keys import IDMAP_KEYS
 from lxdnode.node.errors import AlreadyExists, Invalid, NotFound, not_found
 from lxdnode.node.projects import restrictions
 from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records.deletions import RecordedReason
 from lxdnode.node.records.storage import KIND, VOLUME_SNAPSHOTS, VOLUMES, Volume, VolumeSnapshot
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.store.tables import Tx, View
@@ -94,6 +95,11 @@ def update(tx: Tx, volume: str, ids: Iterable[str], **fields: Any) -> None:
         if (snapshot := tx.get(VOLUME_SNAPSHOTS, id, volume)) is None:
             raise NotFound("A snapshot of the volume was deleted during the operation")
         tx.put(VOLUME_SNAPSHOTS, id, msgspec.structs.replace(snapshot, **fields), volume)
+
+
+def mark_deleting(tx: Tx, volume: str, ids: Iterable[str], reason: RecordedReason) -> None:
+    """Mark snapshots as being deleted, so that their data is removed even after a failure or a crash."""
+    update(tx, volume, ids, phase="deleting", deletion=reason)
 
 
 def rename(tx: Tx, volume: str, name: str, new: str) -> None:

@@ -26,9 +26,12 @@ from lxdnode.drivers.storage.base import SCRATCH, Driver, Freezer, Kind, Volume
 from lxdnode.drivers.storage.keys import QUOTA_DRIVERS
 from lxdnode.drivers.storage.refresh import Stage, Transfer
 from lxdnode.drivers.storage.rsync import Destination
+from lxdnode.node.machinery.tasks import Wakeup
 from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.records.instances import Snapshot
 from lxdnode.node.records.storage import VolumeSnapshot
+from lxdnode.node.storage import deletions
+from lxdnode.node.storage.deletions import Scratch
 from lxdnode.node.storage.disk_limits import TRANSFER_QUOTA_FACTOR
 
 S = TypeVar("S", Snapshot, VolumeSnapshot)
@@ -38,6 +41,10 @@ _TIME_RESOLUTION = 2e-6
 """Seconds by which a time may be rounded in migrations and backups."""
 _OWN_SCRATCH = f"{SCRATCH}{uuid.uuid4().hex[:8]}-"
 """Prefix of the temporary volumes of this daemon process."""
+_abandoned: set[str] = set()
+"""The names of those temporary volumes whose deletion has failed."""
+cleanup_due = Wakeup()
+"""Set when `delete_stale` has new work."""
 
 
 class Source(Protocol):
@@ -83,7 +90,7 @@ class Receiver:
         async with Rollback() as undo:
             if base:
                 await driver.copy_volume(base, volume)
-                undo.add(f"delete {volume}", driver.delete_volume, volume)
+                undo.add(f"delete {volume}", deletions.delete_volume, driver, volume, Scratch())
             for name, part in parts.items():
                 target = part if base is None and self._is_stored_apart(part, volume) else volume
                 if target == volume and exists:
@@ -92,12 +99,12 @@ class Receiver:
                     await self._update(volume, name)
                 else:
                     await driver.create_volume(target)
-                    undo.add(f"delete {target}", driver.delete_volume, target)
+                    undo.add(f"delete {target}", deletions.delete_volume, driver, target, Scratch())
                     await self.run_pass(_EmptyStage(driver, target, previous), name)
                     exists |= target == volume
                 if target != part:
                     await driver.copy_volume(volume, part)
-                    undo.add(f"delete {part}", driver.delete_volume, part)
+                    undo.add(f"delete {part}", deletions.delete_volume, driver, part, Scratch())
                 previous = target
 
     async def run_pass(self, stage: Stage, snapshot: str) -> None:
@@ -307,8 +314,7 @@ async def scratch_volume(driver: Driver, like: Volume) -> AsyncIterator[Volume]:
             await trio.Path(path).chmod(0o711)  # The mode is passed on, and an instance's tarball does not set it.
         yield scratch
     finally:
-        with trio.CancelScope(shield=True):
-            await driver.delete_volume(scratch)
+        await _delete_temporary(driver, scratch)
 
 
 @asynccontextmanager
@@ -325,15 +331,25 @@ async def _cloned(driver: Driver, volume: Volume, freezer: Freezer | None) -> As
         await driver.copy_volume(volume, clone, freezer=freezer)
         yield clone
     finally:
-        with trio.CancelScope(shield=True):
-            await driver.delete_volume(clone)
+        await _delete_temporary(driver, clone)
+
+
+async def _delete_temporary(driver: Driver, volume: Volume) -> None:
+    """Delete a temporary volume. A failure is left to `delete_stale`, because the caller's work has not suffered."""
+    with trio.CancelScope(shield=True):
+        try:
+            await deletions.delete_volume(driver, volume, Scratch())
+        except (DriverError, OSError):
+            _abandoned.add(volume.name)
+            cleanup_due.set()
 
 
 async def delete_stale(driver: Driver) -> None:
-    """Delete the temporary volumes that a previous daemon process has left in a pool."""
+    """Delete the temporary volumes in a pool that a previous daemon process or a failed deletion has left."""
     for path in await trio.Path(driver.path(Volume(Kind.IMAGE, ""))).glob(f"{SCRATCH}*"):
-        if not path.name.startswith(_OWN_SCRATCH):
-            await driver.delete_volume(Volume(Kind.IMAGE, path.name))
+        if not path.name.startswith(_OWN_SCRATCH) or path.name in _abandoned:
+            await deletions.delete_volume(driver, Volume(Kind.IMAGE, path.name), Scratch())
+            _abandoned.discard(path.name)
     await native_copy.delete_stale(driver)
 
 

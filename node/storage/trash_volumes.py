@@ -14,7 +14,10 @@ from lxdnode.node.projects.trash import volumes_of
 from lxdnode.node.records.projects import PROJECTS
 from lxdnode.node.records.storage import POOLS
 from lxdnode.node.records.trash import TRASH, Entry
+from lxdnode.node.settings.keys import TRASH_RETENTION
 from lxdnode.node.state import Node
+from lxdnode.node.storage import deletions
+from lxdnode.node.storage.deletions import Expired, Requested
 from lxdnode.node.storage.pools import Pools, recover_volume_rename
 from lxdnode.node.storage.volume_snapshots import SHIFTS, ShiftIntent
 from lxdnode.node.store.tables import Tx
@@ -51,8 +54,8 @@ class TrashVolumes:
         except (DriverError, OSError) as error:
             project = trash.project_name(view, entry)
             raise NodeError(
-                f'Failed to move "{entry.name}" to the trash: {error_message(error)}. Delete it again. To delete it '
-                f'permanently, first run "lxd-node trash delete {id} --project {project}"'
+                f'Failed to move "{entry.name}" to the trash: {error_message(error)}. This is retried. To delete it '
+                f'permanently instead, run "lxd-node trash delete {id} --project {project}"'
             ) from error
 
     async def check_exists(self, id: str, entry: Entry) -> None:
@@ -117,18 +120,23 @@ class TrashVolumes:
             entry = tx.get(TRASH, id)
             if entry is None or entry.member != self._node.member or trash.due_time(tx, entry) > time.time():
                 return None
-            trash.discard(tx, [id], "expired" if entry.expires_at <= time.time() else "pool deleted")
-            return entry
+            if entry.expires_at <= time.time():
+                trash.discard(tx, [id], "expired", Expired(TRASH_RETENTION))
+            else:  # A user has deleted its pool or its project.
+                trash.discard(tx, [id], "pool deleted", Requested())
+            return tx.get(TRASH, id)
 
         node = self._node
         commit = partial(node.store.transact, requestor=f"member:{node.member}", pure=True)
         if (entry := await commit(discard, request="discard trash entry")) is None:
             return
+        assert entry.deletion is not None, "the entry has been discarded"
         pool = node.store.view().get(POOLS, entry.pool)
         if pool and pool.phase != "deleting":
             async with self._pools.mount_lock(pool.name):
                 if trash.pool_name(node.store.view(), entry):
-                    await self._pools.driver(pool.name).delete_volumes(volumes_of(node.store.view(), id, entry))
+                    volumes = volumes_of(node.store.view(), id, entry)
+                    await deletions.delete_volumes(self._pools.driver(pool.name), volumes, entry.deletion)
         pool = node.store.view().get(POOLS, entry.pool)
         if pool and pool.phase == "deleting" and str(node.member) in pool.parts:
             return  # The pool's removal deletes the volumes, and needs the records.

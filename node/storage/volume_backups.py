@@ -37,7 +37,8 @@ from lxdnode.node.records.storage import (
     volume_backup_path,
 )
 from lxdnode.node.state import Node
-from lxdnode.node.storage import backup_db, snapshots_db, volume_backup_format, volumes_db
+from lxdnode.node.storage import backup_db, deletions, snapshots_db, volume_backup_format, volumes_db
+from lxdnode.node.storage.deletions import Scratch
 from lxdnode.node.storage.direct_backup import check_streamable
 from lxdnode.node.storage.optimized_transfer import OptimizedTransfer
 from lxdnode.node.storage.transfer import Receiver, TarballSource, size_of
@@ -240,7 +241,7 @@ class VolumeBackups:
         async def fill(driver: Driver, snapshots: Mapping[str, HostVolume], volume: HostVolume) -> None:
             parts = {**snapshots, "": volume}
             async with Rollback() as undo:
-                undo.add(f"delete {volume}", driver.delete_volume, volume)
+                undo.add(f"delete {volume}", deletions.delete_volume, driver, volume, Scratch())
                 with interruptible():
                     if index.optimized:
                         await self._streams.unpack_volumes(driver.pool, plain, index.backend, parts)

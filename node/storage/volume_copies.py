@@ -6,7 +6,7 @@ restores that snapshot.
 
 import uuid
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -17,9 +17,10 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.base import Volume as HostVolume
-from lxdnode.node.errors import Invalid, Superseded, not_found
+from lxdnode.node.errors import Invalid, Superseded, Unavailable, not_found
 from lxdnode.node.machinery.locks import Action
 from lxdnode.node.operations.cancellation import OperationCancelled, interruptible, point_of_no_return
+from lxdnode.node.records.deletions import Moved
 from lxdnode.node.records.storage import (
     POOLS,
     VOLUMES,
@@ -29,7 +30,8 @@ from lxdnode.node.records.storage import (
     to_driver_volume,
 )
 from lxdnode.node.state import Node
-from lxdnode.node.storage import snapshots_db, transfer, volumes_db
+from lxdnode.node.storage import deletions, snapshots_db, transfer, volumes_db
+from lxdnode.node.storage.deletions import Scratch
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.volume_snapshots import CheckIdle, RestoreIntent
 from lxdnode.node.storage.volumes import Volumes
@@ -76,7 +78,7 @@ class CopyTarget:
         refresh: If set, an existing volume of that name is refreshed. The callable checks that it is not in use.
         volume_only: Refresh only the files, and do not synchronize the list of snapshots.
         exclude_older: See `transfer.compare_snapshots`.
-        replaces: ID of an unused volume on another member, which is deleted by the transaction that completes the copy.
+        replaces: ID of another member's unused volume, which the transaction that completes the copy marks as moved.
         replaced_revision: Revision of that volume's record before the copy. The move fails if it changes.
         id: The ID that a new volume gets, or "" for any.
     """
@@ -173,14 +175,15 @@ class VolumeCopies:
             volumes_db.check_movable(self._node.store.view(), origin.pool, old, pool, project)
             new = msgspec.structs.replace(old, name=name, project=project)
 
-            def hand_over(tx: Tx) -> None:
+            def hand_over(tx: Tx, new_id: str) -> None:
                 # The lock is not enough in a shared pool: a member that cannot reach this one takes the volume anyway.
                 volumes_db.locate_on_member(tx, id, self._node.member)
-                volumes_db.switch_to_copy(tx, tx.get_by_name(POOLS, origin.pool), id, pool, new)
+                volumes_db.switch_to_copy(tx, tx.get_by_name(POOLS, origin.pool), id, pool, new_id, new)
 
             target = self.configured(CopyTarget(pool, new, requestor), CopySource(id))
             await self.create(target, self._content(CopySource(id), target), hand_over)
-        await self._volumes.reconcile(id)
+        with suppress(Unavailable):  # The move is complete, and the reconciler deletes the original later.
+            await self._volumes.reconcile(id)
 
     def configured(self, target: CopyTarget, source: CopySource) -> CopyTarget:
         """Return a copy's target with the source volume's configuration merged into the requested keys.
@@ -222,9 +225,9 @@ class VolumeCopies:
         return VolumeContent(list(source_volume.values()), fill)
 
     async def create(
-        self, target: CopyTarget, content: VolumeContent, on_confirm: Callable[[Tx], None] = lambda tx: None
+        self, target: CopyTarget, content: VolumeContent, on_confirm: Callable[[Tx, str], None] = lambda tx, id: None
     ) -> None:
-        """Create a new volume from `content`. `on_confirm` runs in the transaction that marks it as created."""
+        """Create a new volume from `content`. For `on_confirm`, see `Volumes.create_with`."""
         gained = self._for_target_pool(target, content.snapshots)
 
         async def make(driver: Driver, id: str) -> None:
@@ -233,7 +236,7 @@ class VolumeCopies:
                 await content.fill(driver, driver_snapshots(gained, target.volume), to_driver_volume(target.volume))
                 point_of_no_return()
             except OperationCancelled:  # Unlike a failure, cancellation can arrive after the volume is complete.
-                await driver.delete_volume(to_driver_volume(target.volume))
+                await deletions.delete_volume(driver, to_driver_volume(target.volume), Scratch())
                 raise
 
         def confirm(tx: Tx, id: str) -> None:
@@ -242,8 +245,8 @@ class VolumeCopies:
                 pool = tx.get_by_name(POOLS, volumes_db.locate(tx, target.replaces)[0])
                 if tx.revision(VOLUMES, target.replaces, pool[0]) != target.replaced_revision:
                     raise Invalid("The volume was changed, or used on another member, during its move. Repeat the move")
-                volumes_db.mark_deleting(tx, pool, target.replaces)
-            on_confirm(tx)
+                volumes_db.mark_deleting(tx, pool, target.replaces, Moved(id))
+            on_confirm(tx, id)
 
         await self._volumes.create_with(target.pool, target.volume, target.author, make, confirm, target.id)
 

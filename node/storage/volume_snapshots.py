@@ -11,7 +11,7 @@ volume. Other snapshots can then be deleted to free space, or restored instead.
 import time
 import uuid
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
 
@@ -27,18 +27,22 @@ from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, local_zone, s
 from lxdnode.node.errors import NodeError, NotFound, Superseded, TooLarge
 from lxdnode.node.machinery.local_state import LocalState, StateKind, log_recovery_errors
 from lxdnode.node.machinery.locks import Action
+from lxdnode.node.machinery.work_queue import JobKind
 from lxdnode.node.projects import trash
+from lxdnode.node.records.deletions import RecordedReason
 from lxdnode.node.records.failover import is_volume_handed_over
 from lxdnode.node.records.storage import (
     POOLS,
     VOLUME_SNAPSHOTS,
+    VOLUMES,
     Volume,
     VolumeSnapshot,
     to_driver_snapshot,
     to_driver_volume,
 )
 from lxdnode.node.state import Node
-from lxdnode.node.storage import snapshots_db, volumes_db
+from lxdnode.node.storage import deletions, snapshots_db, volumes_db
+from lxdnode.node.storage.deletions import Expired, Reason, Requested, Scratch
 from lxdnode.node.storage.pools import Pools, apply_size
 from lxdnode.node.store.tables import Tx, View
 
@@ -69,18 +73,21 @@ class RestoreIntent(msgspec.Struct):
         lost: IDs of the snapshots that a refresh deletes.
         must_finish: The restore stays pending even if the driver refuses it. Either an attempt may have changed the
             files, or the volume is being restored together with an instance or other volumes.
+        requestor: Who has asked for the restore, or "".
     """
 
     snapshot: str
     gained: list[str] = []
     lost: list[str] = []
     must_finish: bool = False
+    requestor: str = ""
 
 
 SHIFTS = StateKind("volumes", ShiftIntent)
 _RESTORES = StateKind("volume-restores", RestoreIntent)
 """Kinds of intent records, keyed by volume ID: for a UID/GID shift, and for a restore."""
 FILE_INTENTS = (SHIFTS, _RESTORES)
+_FINISH_DELETIONS = JobKind("finish a deletion in", VOLUMES.name)
 
 
 def is_being_restored(local_state: LocalState, id: str) -> bool:
@@ -182,8 +189,8 @@ class VolumeSnapshots:
             request = f"rename snapshot of volume {volume.name}/{name}"
             await self._transact(requestor, request, lambda tx: snapshots_db.rename(tx, id, name, new))
 
-    async def delete(self, id: str, name: str, requestor: str) -> None:
-        """Delete a snapshot of a custom volume."""
+    async def delete(self, id: str, name: str, requestor: str, reason: RecordedReason | None = None) -> None:
+        """Delete a snapshot of a custom volume. `reason` says why, unless `requestor` has asked for that."""
 
         def mark_deleting(tx: Tx) -> None:
             snapshot, _record = snapshots_db.find(tx, id, name)
@@ -191,7 +198,7 @@ class VolumeSnapshots:
                 raise NodeError(
                     f"Snapshot '{name}' is being restored: let the restore finish, or restore another snapshot"
                 )
-            snapshots_db.update(tx, id, [snapshot], phase="deleting")
+            snapshots_db.mark_deleting(tx, id, [snapshot], reason or Requested(requestor))
 
         async with self.locked(id, Action.DELETE_SNAPSHOT, consistent=False) as (driver, volume):
             await driver.check_delete([to_driver_snapshot(snapshots_db.find(self._node.store.view(), id, name)[0])])
@@ -213,7 +220,7 @@ class VolumeSnapshots:
         await self.check_restore(id, restore, check_idle)
         if superseded := self._node.local_state.get(_RESTORES, id):
             restore = msgspec.structs.replace(restore, must_finish=superseded.must_finish)
-        await self.decide_restore(id, restore)
+        await self.decide_restore(id, msgspec.structs.replace(restore, requestor=requestor))
         await self._finish_restore(id, requestor)
 
     async def check_restore(self, id: str, restore: RestoreIntent, check_idle: CheckIdle) -> None:
@@ -259,11 +266,12 @@ class VolumeSnapshots:
         driver, volume = self._find(id)
         _restore_source(self._node.store.view(), id, restore)  # For validation only.
         files = to_driver_snapshot(restore.snapshot)
+        reason = Requested(restore.requestor)
         record_change = partial(
             self._node.local_state.put, _RESTORES, id, msgspec.structs.replace(restore, must_finish=True)
         )
         try:
-            await driver.restore_volume(files, to_driver_volume(volume), before_change=record_change)
+            await deletions.restore_volume(driver, files, to_driver_volume(volume), reason, record_change)
         except DriverError as error:
             if isinstance(error, RestoreRefused) and not restore.must_finish:
                 raise
@@ -279,25 +287,49 @@ class VolumeSnapshots:
 
     async def delete_incomplete(self, id: str) -> None:
         """Delete a volume's partly created and partly deleted snapshots. The caller must hold its lock."""
-        await self._remove(id, lambda snapshot: snapshot.phase != "created")
+        with deletions.retried(self._node.jobs, _FINISH_DELETIONS, id, self._finish_deletions):
+            await self._remove(id, lambda snapshot: snapshot.phase != "created", Scratch())
 
-    async def remove_all(self, id: str) -> None:
+    def resume_deletions(self, id: str) -> None:
+        """Take over the unfinished deletions of an earlier daemon process, or of the volume's previous member."""
+        if self._has_incomplete(id):
+            self._node.jobs.request(_FINISH_DELETIONS, id, self._finish_deletions)
+
+    async def _finish_deletions(self, id: str) -> None:
+        await self._node.ready.wait()  # Crash recovery may still need a pending snapshot.
+        async with self._node.locks.hold_briefly(id):
+            if self._has_incomplete(id):
+                await self._node.store.confirm()  # The snapshots or their volume may have changed hands.
+            if self._has_incomplete(id):
+                await self.delete_incomplete(id)
+
+    def _has_incomplete(self, id: str) -> bool:
+        """Return whether a complete volume of this member has partly created or partly deleted snapshots."""
+        view = self._node.store.view()
+        with suppress(NotFound):
+            if volumes_db.locate_on_member(view, id, self._node.member)[1].phase == "created":
+                return any(snapshot.phase != "created" for _id, snapshot in view.all(VOLUME_SNAPSHOTS, id))
+        return False
+
+    async def remove_all(self, id: str, reason: Reason) -> None:
         """Delete a volume's snapshots, except those that go to the trash with it. The caller must hold its lock."""
         await self._node.local_state.delete(_RESTORES, id)
         is_kept = trash.keeping(self._node.store.view(), id) is not None
-        await self._remove(id, lambda snapshot: not is_kept or snapshot.phase != "created")
+        await self._remove(id, lambda snapshot: not is_kept or snapshot.phase != "created", reason)
 
     def _needed_for_restore(self, id: str) -> set[str]:
         """Return the IDs of the snapshots that a volume's unfinished restore depends on."""
         restore = self._node.local_state.get(_RESTORES, id)
         return {restore.snapshot, *restore.gained} if restore else set()
 
-    async def _remove(self, id: str, should_delete: Callable[[VolumeSnapshot], bool]) -> None:
+    async def _remove(self, id: str, should_delete: Callable[[VolumeSnapshot], bool], reason: Reason) -> None:
+        """Delete some snapshots of a volume. `reason` is for the snapshots that have no recorded reason."""
         view, needed = self._node.store.view(), self._needed_for_restore(id)
         for snapshot_id, snapshot in view.all(VOLUME_SNAPSHOTS, id):
             if should_delete(snapshot) and snapshot_id not in needed:
                 pool, volume = volumes_db.locate(view, id)
-                await self._pools.driver(pool).delete_volume(to_driver_snapshot(snapshot_id))
+                files = to_driver_snapshot(snapshot_id)
+                await deletions.delete_volume(self._pools.driver(pool), files, snapshot.deletion or reason)
                 forget = partial(snapshots_db.delete_record, volume=id, id=snapshot_id, member=self._node.member)
                 await self._transact(
                     self._requestor, f"delete snapshot record of volume {volume.name}/{snapshot.name}", forget
@@ -340,7 +372,8 @@ class VolumeSnapshots:
         if volumes_db.locate(tx, id)[1].member != self._node.member:
             raise NotFound("The storage volume has moved to another cluster member. Repeat the command")
         if (record := tx.get(VOLUME_SNAPSHOTS, snapshot, id)) and _is_due_for_deletion(record):
-            snapshots_db.update(tx, id, [snapshot], phase="deleting")
+            reason = Expired("its expiry date") if record.phase == "created" else Scratch()
+            snapshots_db.mark_deleting(tx, id, [snapshot], record.deletion or reason)
 
     @property
     def _requestor(self) -> str:
@@ -363,7 +396,7 @@ def _record_restore(tx: Tx, id: str, restore: RestoreIntent, disk: int) -> None:
     snapshots_db.record_restore(tx, id, _restore_source(tx, id, restore), disk)
     snapshots_db.update(tx, id, restore.gained, phase="created")
     left = [snapshot for snapshot in restore.lost if tx.get(VOLUME_SNAPSHOTS, snapshot, id)]
-    snapshots_db.update(tx, id, left, phase="deleting")
+    snapshots_db.mark_deleting(tx, id, left, Requested(restore.requestor))
 
 
 async def _next_name(view: View, id: str, volume: Volume) -> str:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TypeVar
 
 import msgspec
+import structlog
 import trio
 
 from lxdnode.drivers.config import parse_size
@@ -21,10 +22,12 @@ from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.errors import Invalid, NodeError, NotFound, Unavailable
 from lxdnode.node.machinery.local_state import LocalState, StateKind, log_recovery_errors
 from lxdnode.node.machinery.locks import Action
+from lxdnode.node.machinery.work_queue import JobKind
 from lxdnode.node.members.db import find_member
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.projects import limits, restrictions, trash
 from lxdnode.node.reconcile.loop import Reconciler
+from lxdnode.node.records.deletions import Moved, RecordedReason
 from lxdnode.node.records.storage import (
     POOLS,
     VOLUME_BACKUPS,
@@ -37,13 +40,17 @@ from lxdnode.node.records.storage import (
 )
 from lxdnode.node.records.trash import Entry
 from lxdnode.node.state import Node
-from lxdnode.node.storage import disks, name_reservations, volumes_db
+from lxdnode.node.storage import deletions, disks, name_reservations, volumes_db
+from lxdnode.node.storage.deletions import Reason, Requested, Scratch
 from lxdnode.node.storage.pools import Pools, apply_size, recover_volume_rename
+from lxdnode.node.storage.retirement import NoOriginal, Retirement
 from lxdnode.node.storage.trash_volumes import TrashVolumes
 from lxdnode.node.storage.volume_snapshots import FILE_INTENTS, VolumeSnapshots
-from lxdnode.node.store.tables import Tx
+from lxdnode.node.store.tables import Tx, View
 
 T = TypeVar("T")
+logger = structlog.get_logger(__name__)
+_UNDO_CREATION = JobKind("undo the creation of", VOLUMES.name)
 
 
 class _RenameIntent(msgspec.Struct):
@@ -69,8 +76,9 @@ def volumes_with_intents(local_state: LocalState) -> set[str]:
 class Volumes:
     """Manager for the custom volumes and image volumes on this member."""
 
-    def __init__(self, node: Node, pools: Pools) -> None:
+    def __init__(self, node: Node, pools: Pools, retirement: Retirement) -> None:
         self._node = node
+        self._retirement = retirement
         self._pools = pools
         self.snapshots = VolumeSnapshots(node, pools)
         self.trash = TrashVolumes(node, pools)
@@ -98,7 +106,7 @@ class Volumes:
             path = await driver.create_volume(target)
             if any(map(volume.config.get, initial_owner.INITIAL_KEYS)):
                 async with Rollback() as undo:
-                    undo.add(f"delete {target}", driver.delete_volume, target)
+                    undo.add(f"delete {target}", deletions.delete_volume, driver, target, Scratch())
                     await trio.to_thread.run_sync(initial_owner.apply, path, volume.config)
                     await fsutil.sync(path)
 
@@ -115,7 +123,7 @@ class Volumes:
         async def make(driver: Driver, _id: str) -> None:
             path = await driver.create_volume(target)
             async with Rollback() as undo:
-                undo.add(f"delete {target}", driver.delete_volume, target)
+                undo.add(f"delete {target}", deletions.delete_volume, driver, target, Scratch())
                 with interruptible():
                     await (driver.copy_disk(target, image.path) if is_iso else convert(image, path))
                 await fsutil.sync(path)
@@ -131,7 +139,7 @@ class Volumes:
         volume = Volume(name=image.fingerprint, member=self._node.member, kind="image")
 
         async def make(driver: Driver, _id: str) -> None:
-            await driver.delete_volume(to_driver_volume(volume))
+            await deletions.delete_volume(driver, to_driver_volume(volume), Scratch())
             config = {"size": str(image.size)} if image.size else {}
             await driver.create_volume(replace(to_driver_volume(volume), config=config), image=image)
 
@@ -179,20 +187,29 @@ class Volumes:
         pool_id, id = await self._node.store.transact(
             reserve, requestor=requestor, request=request, waits=True, pure=True
         )
+        created: list[HostVolume] = []  # If `create_data` fails, what has the name is not ours to delete.
         async with self._node.locks.hold(id, Action.CREATE), Rollback() as undo:
-            undo.add(
-                f"delete the record of volume {volume.name}",
-                self._node.deletion_retries.run_or_enqueue,
-                self._delete_snapshots_and_record,
-                pool_id,
-                id,
-                requestor,
-            )
+            undo.add(f"delete volume {volume.name}", self._undo_creation, driver, pool_id, created, id)
             await create_data(driver, id)
-            undo.add(f"delete volume {volume.name}", driver.delete_volume, to_driver_volume(fresh))
+            created.append(to_driver_volume(fresh))
             await self._resize(driver, fresh)  # A copy inherits the quota of its source.
             await self._transact(requestor, request, confirm, undo)
         await self._node.watermark.advance()  # Crash recovery from an older database state would delete the volume.
+
+    async def _undo_creation(self, driver: Driver, pool_id: str, created: list[HostVolume], id: str) -> None:
+        """Delete the data of a locked, pending volume, and only then the record that keeps its name from reuse."""
+
+        async def retry(_id: str) -> None:
+            async with self._node.locks.hold(id, Action.CLEAN_UP):
+                await self._node.store.confirm()
+                if (volume := self._node.store.view().get(VOLUMES, id, pool_id)) and volume.phase == "pending":
+                    await self._undo_creation(driver, pool_id, created, id)
+
+        with deletions.retried(self._node.jobs, _UNDO_CREATION, id, retry):
+            for volume in created:
+                await deletions.delete_volume(driver, volume, Scratch())
+            await self.snapshots.remove_all(id, Scratch())
+            await self._delete_records(pool_id, id, f"member:{self._node.member}")
 
     async def _resize(self, driver: Driver, volume: Volume) -> None:
         """Apply a volume's size, and raise Forbidden if its project has a disk limit and its files do not fit."""
@@ -316,21 +333,30 @@ class Volumes:
         return await self._pools.driver(pool).has_volume(HostVolume(Kind.IMAGE, fingerprint))
 
     async def delete(
-        self, pool: str, id: str, requestor: str, *, to_trash: bool = False, despite_profiles: bool = False
+        self,
+        pool: str,
+        id: str,
+        requestor: str,
+        *,
+        reason: RecordedReason | None = None,
+        to_trash: bool = False,
+        despite_profiles: bool = False,
     ) -> None:
         """Delete an unused volume on this member.
 
         Args:
+            reason: Why the volume is deleted, unless `requestor` has asked for that.
             to_trash: Keep a custom volume in the trash, if its project has a retention period.
             despite_profiles: See `volumes_db.mark_deleting`.
         """
         self._pools.driver(pool)  # Fail before the volume is marked if its pool is unavailable.
+        deletion = reason or Requested(requestor)
         record = volumes_db.locate(self._node.store.view(), id)[1]
         if record.kind == "custom":
             await self._node.wait_until_ready()
             # Before the lock, which aborts a backup of the volume.
             await self._node.store.dry_run_pure(
-                lambda tx: volumes_db.mark_deleting(tx, tx.get_by_name(POOLS, pool), id, despite_profiles)
+                lambda tx: volumes_db.mark_deleting(tx, tx.get_by_name(POOLS, pool), id, deletion, despite_profiles)
             )
         if to_trash:
             await self.trash.wait_for_deletions(record.project)
@@ -344,7 +370,7 @@ class Volumes:
                     volumes_db.locate_on_member(tx, id, self._node.member)
                 if to_trash and volume.kind == "custom":
                     trash.add(tx, id, volume, pool, limits.of_volume(pool, volume), requestor)
-                volumes_db.mark_deleting(tx, pool_record, id, despite_profiles)
+                volumes_db.mark_deleting(tx, pool_record, id, deletion, despite_profiles)
                 return pool_record[0], volumes_db.get(tx, pool_record[0], id)
 
             def destroyed(tx: Tx) -> list[HostVolume]:
@@ -358,11 +384,34 @@ class Volumes:
 
     async def _remove(self, pool_id: str, pool: str, id: str, volume: Volume, requestor: str) -> None:
         """Delete the data of a locked volume, or move it to its trash entry, and then delete its records."""
+        try:
+            reason = await self._reason_to_remove(pool_id, id, volume)
+        except NoOriginal:
+            await self._keep_as_orphan(pool_id, pool, id, volume, requestor)
+            return
         if entry := trash.keeping(self._node.store.view(), id):
             await self.trash.move_in(id, entry, to_driver_volume(volume).name)
         else:
-            await self._pools.driver(pool).delete_volume(to_driver_volume(volume))
-        await self._delete_snapshots_and_record(pool_id, id, requestor)
+            await deletions.delete_volume(self._pools.driver(pool), to_driver_volume(volume), reason)
+        await self.snapshots.remove_all(id, reason)
+        await self._delete_records(pool_id, id, requestor)
+
+    async def _reason_to_remove(self, pool_id: str, id: str, volume: Volume) -> Reason:
+        """Return why a pending or deleting volume may be deleted now. For the errors, see `Retirement.retire`."""
+        if isinstance(volume.deletion, Moved):
+            check = partial(_check_same_deletion, pool_id=pool_id, id=id, volume=volume)
+            return await self._retirement.retire([volume.deletion.successor], check, f"retire volume {volume.name}")
+        return volume.deletion or Scratch()
+
+    async def _keep_as_orphan(self, pool_id: str, pool: str, id: str, volume: Volume, requestor: str) -> None:
+        """Delete only the records of a moved volume whose successor is lost, so that its data can be adopted."""
+        _check_same_deletion(self._node.store.view(), pool_id, id, volume)
+        logger.warning(
+            'keeping the old copy of a moved volume, because the new copy is lost: see "lxd-node adopt"',
+            pool=pool,
+            volume=str(to_driver_volume(volume)),
+        )
+        await self._delete_records(pool_id, id, requestor)
 
     def reserve_from_trash(self, tx: Tx, project: str, id: str, name: str) -> tuple[Entry, Volume]:
         """Write the pending record of a volume that is restored from the trash, under its old name if `name` is ""."""
@@ -389,11 +438,11 @@ class Volumes:
 
         def abort(tx: Tx) -> None:
             pending = volumes_db.get(tx, entry.pool, id)
-            tx.put(VOLUMES, id, msgspec.structs.replace(pending, phase="deleting"), entry.pool)
+            tx.put(VOLUMES, id, msgspec.structs.replace(pending, phase="deleting", deletion=Scratch()), entry.pool)
 
         async def roll_back() -> None:  # As a deletion, which the reconciler repeats if it fails.
             await self._node.store.transact_until_committed(abort, requestor=requestor, request=f"roll back {request}")
-            await self._remove(entry.pool, pool, id, volume, requestor)
+            await self._remove(entry.pool, pool, id, volumes_db.get(self._node.store.view(), entry.pool, id), requestor)
 
         def confirm(tx: Tx) -> None:
             volumes_db.mark_created(tx, entry.pool, id)
@@ -413,9 +462,8 @@ class Volumes:
             await self._transact(requestor, request, confirm, undo)
         await self._node.watermark.advance()
 
-    async def _delete_snapshots_and_record(self, pool_id: str, id: str, requestor: str) -> None:
-        """Delete a volume's snapshots, backups and record after its own data was removed."""
-        await self.snapshots.remove_all(id)
+    async def _delete_records(self, pool_id: str, id: str, requestor: str) -> None:
+        """Delete a volume's records, and the files of its backups."""
         for backup, _record in self._node.store.view().all(VOLUME_BACKUPS, id):
             large_files.unlink(volume_backup_path(self._node.directory, backup))
         request = f"delete record of volume {self._name(pool_id, id)}"
@@ -501,6 +549,7 @@ class Volumes:
 
     async def reconcile(self, id: str) -> None:
         """Delete a volume if a previous daemon process left it pending, or if its deletion was interrupted."""
+        self.snapshots.resume_deletions(id)
         if left := self._leftover(id):
             async with self._pools.mount_lock(left[1]), self._node.locks.hold(id, Action.CLEAN_UP):
                 await self._confirm_leftover(id)
@@ -527,3 +576,9 @@ class Volumes:
                 is_lost = volume.phase == "pending" and volume.incarnation < self._incarnation()
                 return (pool_id, pool.name, volume) if is_lost or volume.phase == "deleting" else None
         return None
+
+
+def _check_same_deletion(view: View, pool_id: str, id: str, volume: Volume) -> None:
+    """Raise Unavailable if the successor of a moved volume has been moved or deleted since `volume` was read."""
+    if volumes_db.get(view, pool_id, id).deletion != volume.deletion:
+        raise Unavailable(f'The new copy of volume "{volume.name}" has just been moved or deleted')

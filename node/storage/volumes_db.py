@@ -17,7 +17,8 @@ from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, not
 from lxdnode.node.images import db as image_db
 from lxdnode.node.members.db import check_not_witness
 from lxdnode.node.projects import trash
-from lxdnode.node.records.failover import discard_copies
+from lxdnode.node.records.deletions import Moved, RecordedReason
+from lxdnode.node.records.failover import REPLICAS, discard_copies, replicas_of
 from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, STOPPED, Instance, expand
 from lxdnode.node.records.instances import KIND as CONTAINER
 from lxdnode.node.records.profiles import PROFILES, Profile
@@ -196,7 +197,7 @@ def reserve(tx: Tx, pool_id: str, pool: Pool, volume: Volume, id: str = "") -> s
         name_reservations.register(tx, (pool_id, pool), id, volume, "")
     except AlreadyExists:
         raise AlreadyExists(ALREADY_EXISTS) from None
-    tx.put(VOLUMES, id, msgspec.structs.replace(volume, phase="pending"), pool_id)
+    tx.put(VOLUMES, id, msgspec.structs.replace(volume, phase="pending", deletion=None), pool_id)
     return id
 
 
@@ -355,12 +356,12 @@ def change_member(tx: Tx, pool_id: str, id: str, member: int) -> None:
     tx.put(VOLUMES, id, moved, pool_id)
 
 
-def switch_to_copy(tx: Tx, pool: tuple[str, Pool], id: str, new_pool: str, new: Volume) -> None:
+def switch_to_copy(tx: Tx, pool: tuple[str, Pool], id: str, new_pool: str, new_id: str, new: Volume) -> None:
     """Point the users of a volume at its copy in another pool or project, and mark the original for deletion."""
     volume = get(tx, pool[0], id)
     check_movable(tx, pool[1].name, volume, new_pool, new.project)
     _rewrite_users(tx, pool[1].name, volume, new_pool, new.name)
-    mark_deleting(tx, pool, id)
+    mark_deleting(tx, pool, id, Moved(new_id))
 
 
 def check_movable(view: View, pool: str, volume: Volume, new_pool: str, project: str) -> None:
@@ -419,7 +420,9 @@ def _running_instances(view: View, pool: str, volume: Volume) -> list[str]:
     )
 
 
-def mark_deleting(tx: Tx, pool: tuple[str, Pool], id: str, despite_profiles: bool = False) -> None:
+def mark_deleting(
+    tx: Tx, pool: tuple[str, Pool], id: str, reason: RecordedReason | Moved, despite_profiles: bool = False
+) -> None:
     """Mark a volume as being deleted, before its data is removed.
 
     Args:
@@ -434,8 +437,26 @@ def mark_deleting(tx: Tx, pool: tuple[str, Pool], id: str, despite_profiles: boo
     users = _using_instances if despite_profiles else used_by
     if volume.kind == "custom" and users(tx, record.name, volume):
         raise Invalid(with_remedy("The storage volume is still in use", "Detach it from its instances and profiles"))
-    tx.put(VOLUMES, id, msgspec.structs.replace(volume, phase="deleting"), pool_id)
-    discard_copies(tx, id)
+    tx.put(VOLUMES, id, msgspec.structs.replace(volume, phase="deleting", deletion=reason), pool_id)
+    if volume.kind == "custom":
+        _pass_on_to_copies(tx, id, reason)
+
+
+def _pass_on_to_copies(tx: Tx, id: str, reason: RecordedReason | Moved) -> None:
+    """Give the reason for a volume's deletion to the other copies that it has, also under its former IDs.
+
+    They would otherwise find the volume or their successor gone, and be kept as orphaned volumes.
+    """
+    former = (old_id for old_id in tx.state.groups(REPLICAS.name) if _has_successor(tx.peek, old_id, id))
+    for known_as in (id, *former):
+        discard_copies(tx, known_as, reason.successor if isinstance(reason, Moved) else "")
+    for pool_id in tx.peek.raw_records(POOLS.name, ""):
+        for old_id in [old_id for old_id, old in tx.peek.all(VOLUMES, pool_id) if old.deletion == Moved(id)]:
+            tx.put(VOLUMES, old_id, msgspec.structs.replace(get(tx, pool_id, old_id), deletion=reason), pool_id)
+
+
+def _has_successor(view: View, id: str, successor: str) -> bool:
+    return any(replica.successor == successor for replica in replicas_of(view, id).values())
 
 
 def delete_records(tx: Tx, pool_id: str, id: str) -> None:

@@ -31,6 +31,7 @@ from lxdnode.node.instances.fencing.lease import LeaseHolder, NoLease
 from lxdnode.node.instances.intents import current, wait_for_recovery
 from lxdnode.node.instances.lifecycle.held_allocations import HeldAllocations
 from lxdnode.node.instances.lifecycle.inflight import Transfers
+from lxdnode.node.instances.lifecycle.removals import Removals
 from lxdnode.node.instances.lifecycle.renames import Renames
 from lxdnode.node.instances.running import preflight
 from lxdnode.node.instances.running.autorestart import AutoRestarts
@@ -54,6 +55,7 @@ from lxdnode.node.networks.manager import Networks
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.operations.turns import waiting_for_guest
 from lxdnode.node.projects import trash
+from lxdnode.node.records.deletions import RecordedReason, Requested
 from lxdnode.node.records.instance_keys import START_PROTECTION
 from lxdnode.node.records.instances import (
     FROZEN,
@@ -108,6 +110,7 @@ class Lifecycle:
         self._images = images
         self.runner = Runner(node, storage, networks, drivers, self._on_exit, reports, lease, maas)
         self.root_volumes = RootVolumes(node, storage, self.runner)
+        self.removals = Removals(node, self.root_volumes, storage.snapshots, self.delete_records)
         self.renames = Renames(node, self.runner, self.root_volumes, maas)
         self.held_allocations = HeldAllocations(node, self.runner, self.root_volumes)
         self.transfers = Transfers()
@@ -136,14 +139,11 @@ class Lifecycle:
         reserve = partial(db.reserve, id=id, wanted=wanted, host=self.host, operation=operation)
         instance = await self._node.store.transact(reserve, requestor=requestor, request=request, waits=True, pure=True)
         async with self._node.locks.hold(id, Action.CREATE), Rollback() as undo:
-            undo.add(f"delete the record of instance {wanted.name}", self.delete_records, id)
+            undo.add(f"delete instance {wanted.name}", self.removals.remove_instance, id)
             if not isinstance(origin, BackupSource | FilesSource):  # A backup's volumes may be restored afterwards.
                 preflight.check_new_disks(self._node, id)
             async with self._maas.changing(None, self._get(id)):
                 snapshots = await self.root_volumes.create(self._get(id), origin)
-                undo.add("delete the intent record", self.root_volumes.clear_intent, id)
-                snapshot_names = [snapshot.name for snapshot in snapshots]
-                undo.add(f"remove the volumes of {wanted.name}", self.root_volumes.remove, instance, snapshot_names)
                 point_of_no_return()
                 sink = origin.sink if isinstance(origin, MigrationSource) else None
                 volatile, volume = (sink.volatile, sink.volume) if sink else ({}, {})
@@ -235,10 +235,13 @@ class Lifecycle:
         async with self.exclusive(id, Action.RENAME):
             await self.renames.rename(self._get(id), new, requestor, project, reconfigure)
 
-    async def delete(self, id: str, requestor: str, *, to_trash: bool = False) -> None:
+    async def delete(
+        self, id: str, requestor: str, *, reason: RecordedReason | None = None, to_trash: bool = False
+    ) -> None:
         """Delete a stopped instance and everything that belongs to it, aborting any incoming migration.
 
         Args:
+            reason: Why the instance is deleted, unless `requestor` has asked for that.
             to_trash: Keep it in the trash, if its project has a retention period.
         """
         await self._node.wait_until_ready()
@@ -252,15 +255,17 @@ class Lifecycle:
         async with self.exclusive(id, Action.DELETE):
             if self.runner.live(id) is not None:
                 raise NodeError("Instance is running")
-            await self._delete(id, requestor, to_trash=to_trash)
+            await self._delete(id, requestor, reason or Requested(requestor), to_trash=to_trash)
 
-    async def _delete(self, id: str, requestor: str, *, as_ephemeral: bool = False, to_trash: bool = False) -> None:
+    async def _delete(
+        self, id: str, requestor: str, reason: RecordedReason, *, as_ephemeral: bool = False, to_trash: bool = False
+    ) -> None:
         def mark_deleting(tx: Tx) -> None:
             if as_ephemeral and not expand(tx, id).record.ephemeral:  # The caller read a stale record.
                 raise NodeError("The instance has stopped but was not deleted: it is no longer ephemeral")
             if to_trash:
                 db.add_to_trash(tx, id, requestor)
-            db.mark_deleting(tx, id)
+            db.mark_deleting(tx, id, reason)
 
         request = f"delete instance {self._reports.name(id)}"
         preview = Tx(self._node.log.state)
@@ -269,14 +274,13 @@ class Lifecycle:
             await self.root_volumes.check_delete(id, self._get(id).record)
         async with self._maas.changing(self._get(id), None):
             await self._node.store.transact(mark_deleting, requestor=requestor, request=request, waits=True)
-        await self.root_volumes.remove_all(id, self._get(id).record)
-        await self.delete_records(id)
+        await self.removals.remove_instance(id)
 
     async def _delete_ephemeral(self, id: str) -> None:
         """Delete a stopped instance if it is ephemeral and not protected by `security.protection.delete`."""
         instance = self._get(id)
         if instance.record.ephemeral and not is_true(instance.config.get("security.protection.delete")):
-            await self._delete(id, f"member:{self._node.member}", as_ephemeral=True)
+            await self._delete(id, f"member:{self._node.member}", Requested("ephemeral=true"), as_ephemeral=True)
 
     # State changes
 

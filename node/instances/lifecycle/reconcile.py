@@ -50,6 +50,7 @@ class InstanceReconciler:
         instance = self._node.store.view().get(INSTANCES, id)
         # An instance that another member took over may still be running here.
         if instance and instance.member == self._node.member:
+            self._instances.removals.resume(id, instance)
             await self._instances.runner.apply(id)
         else:
             await self._stop_taken_over()
@@ -100,4 +101,4 @@ class InstanceReconciler:
         logger.warning("stopping instance that another member has taken over", instance=name)
         await self._instances.runner.kill_by_name(name)
         left = Instance(name=name, member=self._node.member, pool=pool)
-        await self._instances.root_volumes.release(left, self._storage.shared.snapshots(pool, name))
+        await self._instances.root_volumes.release_shared(left, self._storage.shared.snapshots(pool, name))

@@ -198,15 +198,11 @@ class Undelete:
             instance = expand(node.store.view(), id)
             pool, name = instance.record.pool, instance.qualified_name
 
-            async def roll_back() -> None:  # If this fails, the name stays reserved for the data that may have it.
-                await root_volumes.remove_all(id, instance.record)
-                await self._lifecycle.delete_records(id)
-
             def confirm(tx: Tx) -> None:
                 db.mark_created(tx, id)
                 trash.finish_restore(tx, id, instance.name)
 
-            undo.add("move the instance back to the trash", roll_back)
+            undo.add("move the instance back to the trash", self._lifecycle.removals.remove_instance, id)
             async with self._maas.changing(None, instance):
                 self._storage.disk_limit(pool, request.project).check_pool()
                 check_name_unused(node.local_state, id, pool, name)

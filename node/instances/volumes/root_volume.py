@@ -15,7 +15,6 @@ import trio
 
 from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.images import disks
-from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.keys import QUOTA_DRIVERS
@@ -34,6 +33,7 @@ from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.projects import restrictions, trash
 from lxdnode.node.records.instances import BACKUPS, INSTANCES, SNAPSHOTS, Expanded, Instance, Snapshot, expand
 from lxdnode.node.state import Node
+from lxdnode.node.storage.deletions import Reason, Scratch
 from lxdnode.node.storage.import_checks import validate_volume
 from lxdnode.node.storage.instance_snapshots import instance_volumes
 from lxdnode.node.storage.manager import Storage
@@ -59,7 +59,7 @@ class RootVolumes:
     async def create(self, instance: Expanded, origin: InstanceSource) -> tuple[Snapshot, ...]:
         """Create an instance's root volume from its source, and return the snapshots created with it.
 
-        The caller must call `clear_intent` afterwards.
+        The caller must call `clear_intent` afterwards, or `undo_creation` after any failure.
 
         Raises:
             NodeError: An orphaned volume with this name exists. Orphaned volumes are never deleted automatically.
@@ -88,18 +88,21 @@ class RootVolumes:
             VOLUMES, instance.id, VolumeIntent("create", record.pool, instance.qualified_name, snapshots=snapshots)
         )
         await self.remove_stale_logs(instance.qualified_name)
-        async with Rollback() as undo:
-            undo.add("delete the intent record", self.clear_intent, instance.id)
-            undo.add(f"remove {volume}", self.remove, record, snapshots)
-            # An image may first be unpacked into a cached volume, which commits transactions and is shared with other
-            # instances.
-            with nullcontext() if is_image else interruptible():
-                await self._fill(instance, origin)
-                await layout_of(instance.type).adapt(instance, driver, volume)
-            if root_size(instance) or record.volume.get("size"):  # A new volume has no quota to clear.
-                await self.apply_quota(instance)
-                await self.check_fits(instance)
+        # An image may first be unpacked into a cached volume, which commits transactions and is shared with other
+        # instances.
+        with nullcontext() if is_image else interruptible():
+            await self._fill(instance, origin)
+            await layout_of(instance.type).adapt(instance, driver, volume)
+        if root_size(instance) or record.volume.get("size"):  # A new volume has no quota to clear.
+            await self.apply_quota(instance)
+            await self.check_fits(instance)
         return created_snapshots
+
+    async def undo_creation(self, id: str) -> None:
+        """Delete whatever `create` has made for an instance, and then the intent record that lists it."""
+        if (intent := self._node.local_state.get(VOLUMES, id)) and intent.work == "create":
+            await self._remove_unless_name_reused(id, intent)
+            await self.clear_intent(id)
 
     async def initialize(self, instance: Expanded, path: Path) -> None:
         """Fill the new volume at `path` for an instance without an image."""
@@ -251,9 +254,9 @@ class RootVolumes:
         if self._storage.driver(instance.pool).capabilities.quotas:
             await layout_of(instance.type).set_quota(self._storage, instance, size, project or instance.project)
 
-    async def remove(self, instance: Instance, snapshots: Iterable[str] = ()) -> None:
+    async def remove(self, instance: Instance, snapshots: Iterable[str], reason: Reason) -> None:
         """Delete an instance's local data and the named snapshots."""
-        await self._storage.delete_instance(instance.pool, instance.qualified_name, snapshots)
+        await self._storage.delete_instance(instance.pool, instance.qualified_name, snapshots, reason)
         await trio.to_thread.run_sync(self._runner.remove_runtime_files, instance.qualified_name)
 
     async def acquire_shared(self, instance: Instance, snapshots: Iterable[str]) -> None:
@@ -263,25 +266,29 @@ class RootVolumes:
         storage.link(name, storage.instance_path(pool, name))
         storage.snapshots.link(pool, name)
 
-    async def release(self, instance: Instance, snapshots: Iterable[str]) -> None:
+    async def release(self, instance: Instance, snapshots: Iterable[str], reason: Reason) -> None:
         """Remove the local data of an instance that now belongs to another member.
 
         Volumes in a shared pool are kept.
         """
         if self._storage.shared.is_shared(instance.pool):
-            await self._storage.shared.release(instance.pool, instance.qualified_name, snapshots)
-            self._storage.unlink(instance.qualified_name)
-            self._storage.snapshots.link(instance.pool, instance.qualified_name)
-            await trio.to_thread.run_sync(self._runner.remove_runtime_files, instance.qualified_name)
+            await self.release_shared(instance, snapshots)
         else:
-            await self.remove(instance, snapshots)
+            await self.remove(instance, snapshots, reason)
+
+    async def release_shared(self, instance: Instance, snapshots: Iterable[str]) -> None:
+        """Deactivate the volumes of an instance in a shared pool, and remove its symlinks and runtime files."""
+        await self._storage.shared.release(instance.pool, instance.qualified_name, snapshots)
+        self._storage.unlink(instance.qualified_name)
+        self._storage.snapshots.link(instance.pool, instance.qualified_name)
+        await trio.to_thread.run_sync(self._runner.remove_runtime_files, instance.qualified_name)
 
     async def check_delete(self, id: str, instance: Instance) -> None:
         """Raise DriverError if another program still needs the volume of an instance or of one of its snapshots."""
         volumes = instance_volumes(instance.qualified_name, self.snapshot_names(id))
         await self._storage.driver(instance.pool).check_delete(volumes)
 
-    async def remove_all(self, id: str, instance: Instance) -> None:
+    async def remove_all(self, id: str, instance: Instance, reason: Reason) -> None:
         """Delete an instance's local data, including all snapshots and backups. A trash entry gets the volumes."""
         remove_backups(self._node.directory, [backup for backup, _ in self._node.store.view().all(BACKUPS, id)])
         if entry := trash.keeping(self._node.store.view(), id):
@@ -293,7 +300,7 @@ class RootVolumes:
             self._storage.snapshots.link(instance.pool, name)
             await trio.to_thread.run_sync(self._runner.remove_runtime_files, name)
             return
-        await self.remove(instance, self.snapshot_names(id))
+        await self.remove(instance, self.snapshot_names(id), reason)
         await self._node.local_state.delete(intents.SHIFTS, id)
 
     async def check_no_orphans(self, pool: str, name: str, snapshots: list[str]) -> None:
@@ -324,12 +331,14 @@ class RootVolumes:
         async with storage.snapshots.mounted(pool, name, snapshots) as paths:
             await fsutil.sync(storage.instance_path(pool, name), *paths.values())
 
-    async def delete_from_pool(self, pool: str, name: str, snapshots: Iterable[str], instance: Instance) -> None:
+    async def delete_from_pool(
+        self, pool: str, name: str, snapshots: Iterable[str], instance: Instance, reason: Reason
+    ) -> None:
         """Delete the leftover copy of an instance's volumes from `pool`, and restore its symlinks.
 
         The instance itself must be in another pool.
         """
-        await self._storage.delete_instance(pool, name, snapshots)
+        await self._storage.delete_instance(pool, name, snapshots, reason)
         self._storage.link(instance.qualified_name, self._storage.instance_path(instance.pool, instance.qualified_name))
         self._storage.snapshots.link(instance.pool, instance.qualified_name)
 
@@ -400,7 +409,7 @@ class RootVolumes:
                     async with self._node.locks.hold(id, Action.DELETE):
                         # Otherwise a client has deleted it, and the name may have been reused.
                         if self._node.store.view().get(INSTANCES, id):
-                            await self.remove_all(id, instance)
+                            await self.remove_all(id, instance, instance.deletion or Scratch())
                             pending.append(id)
         return pending
 
@@ -433,7 +442,7 @@ class RootVolumes:
         """Delete the volumes of an interrupted creation, unless another instance has taken the name since."""
         if name_reservations.find_owner(self._node.store.view(), intent.name) in (None, id):
             created = Instance(name=intent.name, member=self._node.member, pool=intent.pool)
-            await self.remove(created, intent.snapshots)
+            await self.remove(created, intent.snapshots, Scratch())
 
 
 async def _source_snapshots(origin: InstanceSource, pool: str) -> tuple[Snapshot, ...]:

@@ -448,7 +448,7 @@ def test_killed_daemon_or_failed_rename_loses_nothing(pair: Cluster) -> None:
         with pytest.raises(ApiError, match="to the trash: the volume is busy") as failure:
             api.delete("/1.0/instances/web")
         api.command(*str(failure.value).split('"')[-2].split()[1:], "--yes")
-        api.delete("/1.0/instances/web")
+        within(60, "the deletion is retried", lambda: api.get("/1.0/instances") == [])
     wait_freed(api)
     assert names(api) == stored(api) == api.get("/internal/unknown") == []
 

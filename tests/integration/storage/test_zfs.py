@@ -276,12 +276,14 @@ def test_deletion_that_a_hold_prevents_changes_nothing(pool: Daemon, fingerprint
 
 
 def test_instance_whose_deletion_has_failed_does_not_start(pool: Daemon, fingerprint: str) -> None:
-    """The next daemon process completes the deletion, and would delete what the instance has written."""
+    """The deletion is retried, and would delete what the instance has written."""
     create(pool, "tank", "c1", fingerprint)
-    with (pool.mounted / "storage-pools/tank/containers/c1/busy").open("w"), pytest.raises(ApiError, match="busy"):
-        pool.delete(C1)
-    with pytest.raises(ApiError, match='running a "delete" operation'):
-        start(pool)
+    with (pool.mounted / "storage-pools/tank/containers/c1/busy").open("w"):
+        with pytest.raises(ApiError, match="busy"):
+            pool.delete(C1)
+        with pytest.raises(ApiError, match='running a "delete" operation'):
+            start(pool)
+    within(60, "the deletion ends", lambda: C1 not in pool.get("/1.0/instances"))
 
 
 def test_locked_pool_is_reported_and_works_once_its_key_is_loaded(

@@ -40,6 +40,7 @@ from lxdnode.node.records.settings import CLUSTER, CLUSTER_EXTRA, SETTINGS, Sett
 from lxdnode.node.records.storage import KIND, POOLS, Pool
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.snapshots.manager import Snapshots
+from lxdnode.node.storage.deletions import Expired
 from lxdnode.node.storage.retirement import Retirement
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.fsm.state import State, apply
@@ -296,7 +297,7 @@ def add_replicated_snapshots(cluster: Database, *names: str) -> None:
 
 def test_failover_leaves_out_a_snapshot_that_is_being_deleted(cluster: Database) -> None:
     add_replicated_snapshots(cluster, "kept", "expired")
-    cluster.commit(lambda tx: snapshot_db.mark_deleting(tx, "one", "expired"))
+    cluster.commit(lambda tx: snapshot_db.mark_deleting(tx, "one", "expired", Expired("its expiry date")))
 
     cluster.fail_over(2, finishes=False)
 

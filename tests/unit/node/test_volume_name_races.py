@@ -20,10 +20,15 @@ from lxdnode.drivers.storage.ceph.driver import Ceph
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.machinery.local_state import LocalState
 from lxdnode.node.machinery.locks import Action, Locks
+from lxdnode.node.machinery.tasks import TaskRunner
+from lxdnode.node.machinery.work_queue import WorkQueue
+from lxdnode.node.records.deletions import Moved
 from lxdnode.node.records.schema import SCHEMA
 from lxdnode.node.records.storage import KIND, POOLS, VOLUMES, Pool, Volume
 from lxdnode.node.storage import transfer, volumes_db
+from lxdnode.node.storage.deletions import Requested
 from lxdnode.node.storage.disk_limits import DiskLimit
+from lxdnode.node.storage.retirement import Retirement
 from lxdnode.node.storage.shared_pools import SharedPools
 from lxdnode.node.storage.volume_copies import CopySource, CopyTarget, VolumeCopies
 from lxdnode.node.storage.volumes import Volumes
@@ -93,7 +98,8 @@ class SharedPoolCluster:
         pools: Any = SimpleNamespace(driver=lambda name: driver, mount_lock=lambda name: nullcontext())
         pools.driver_of = lambda pool: driver
         pools.disk_limit = lambda name, project: DiskLimit(node.store.view(), project, driver)
-        return Volumes(node, pools)
+        node.jobs = WorkQueue(TaskRunner(), "instances")
+        return Volumes(node, pools, Retirement(node, pools))
 
     async def make(self, member: Volumes, name: str) -> str:
         """Create a volume with data and return its ID."""
@@ -181,7 +187,7 @@ async def test_partitioned_member_does_not_repeat_deletion(place: SharedPoolClus
     late, other = (place.two, place.one) if place.cluster.logs[1].is_leader else (place.one, place.two)
     id = await place.make(late, "x")
     await late._transact(
-        "test", "delete", lambda draft: volumes_db.mark_deleting(draft, draft.get_by_name(POOLS, "p"), id)
+        "test", "delete", lambda draft: volumes_db.mark_deleting(draft, draft.get_by_name(POOLS, "p"), id, Requested())
     )
     place.images.clear()
     place.cluster.cut(late._node.member)
@@ -204,7 +210,9 @@ async def test_waiting_reconciler_does_not_repeat_deletion_after_partition(place
 
     async with trio.open_nursery() as waiting, locks.hold(id, Action.DELETE):
         await late._transact(
-            "test", "delete", lambda draft: volumes_db.mark_deleting(draft, draft.get_by_name(POOLS, "p"), id)
+            "test",
+            "delete",
+            lambda draft: volumes_db.mark_deleting(draft, draft.get_by_name(POOLS, "p"), id, Requested()),
         )
         waiting.start_soon(reconcile)
         await within(5, lambda: locks.is_awaited(id))
@@ -302,7 +310,9 @@ async def test_moving_or_moved_volume_is_not_handed_to_another_member(
 ) -> None:
     async def finish_move(*_: object) -> None:
         await node.store.transact(
-            lambda tx: volumes_db.mark_deleting(tx, tx.get_by_name(POOLS, "p"), id), requestor="test", request="move"
+            lambda tx: volumes_db.mark_deleting(tx, tx.get_by_name(POOLS, "p"), id, Moved("copy")),
+            requestor="test",
+            request="move",
         )
 
     monkeypatch.setattr(FakeCeph, "activate", finish_move)

@@ -18,6 +18,7 @@ from lxdnode.drivers.storage import native_copy
 from lxdnode.drivers.storage.btrfs import staging
 from lxdnode.node import daemon
 from lxdnode.node.instances.placement import placement
+from lxdnode.node.machinery.tasks import Wakeup
 from lxdnode.node.operations.events import Events
 from lxdnode.node.records import instances
 from lxdnode.node.storage import transfer
@@ -37,6 +38,8 @@ _PROCESS_VARIABLES: list[tuple[ModuleType, str, Callable[[], object]]] = [
     (staging, "_OWN_PREFIX", lambda: f"{staging._PREFIX}{os.urandom(4).hex()}-"),
     (native_copy, "_OWN_PREFIX", lambda: f"{native_copy._PREFIX}{os.urandom(4).hex()}-"),
     (transfer, "_OWN_SCRATCH", lambda: f".scratch-{os.urandom(4).hex()}-"),
+    (transfer, "_abandoned", set),
+    (transfer, "cleanup_due", Wakeup),
 ]
 """The variables of modules that daemons must not share, each with the function that returns a new process's value."""
 _DRIFT = 0.009

@@ -1,5 +1,4 @@
-about: A storage call fails when a backup deletes its temporary copy. The copy stays until the daemon restarts.
-fails_with: left behind
+about: A storage call fails when a backup deletes its temporary copy. The deletion is retried.
 timing: 1
 steps:
 - - {event: request, kind: launch, choices: [false, true, m1, false, true, wi0, 1], through: m1}

@@ -1,6 +1,4 @@
-about: A storage call fails while an instance goes into the trash. It stays in the phase deleting until someone
-  deletes it again.
-fails_with: stays in a passing phase
+about: A storage call fails while an instance goes into the trash. The deletion is retried.
 timing: 1
 steps:
 - - {event: request, kind: launch, choices: [false, true, m1, false, true, wi0, 1], through: m1}

@@ -1,5 +1,4 @@
-about: A storage call fails while a snapshot expires. The snapshot stays in the phase deleting.
-fails_with: stays in a passing phase
+about: A storage call fails while a snapshot expires. The deletion is retried.
 timing: 1
 steps:
 - - {event: request, kind: launch, choices: [false, true, m1, false, true, wi0, 1], through: m1}
