@@ -71,6 +71,7 @@ class DisasterRecovery:
         with naming(target):
             entry = _configuration(await compute(manifest.entries, await repository.snapshots()), configuration)
             data = await repository.read(manifest.tags(configuration, FILES_PART), f"/{DATABASE_TREE}")
+            target = msgspec.structs.replace(target, repository=await repository.probe())
         pending = PendingRecovery(target=entry.series.target, configuration=configuration, before=before)
         return (await self._recovery.restore(data, partial(_pause, pending=pending, target=target))).problems
 
@@ -92,7 +93,9 @@ def _pause(tx: Tx, pending: PendingRecovery, target: Target) -> None:
     """Pause a restored database, and give its target the location and credentials that work from here."""
     saved = tx.get(TARGETS, pending.target) or target
     config = saved.config | target.config if saved.location == target.location else _policy(saved) | target.config
-    changed = msgspec.structs.replace(saved, location=target.location, secret=target.secret, config=config)
+    changed = msgspec.structs.replace(
+        saved, location=target.location, repository=target.repository, secret=target.secret, config=config
+    )
     tx.put(TARGETS, pending.target, changed)
     tx.put(RECOVERY, PENDING, pending)
     for group in tx.state.groups(JOBS.name):

@@ -10,17 +10,19 @@ from typing import Literal
 import msgspec
 import trio
 
-from lxdnode.drivers.restic.repository import Damaged, Locked, NoRepository, Refused, RepositoryError
+from lxdnode.drivers.restic.repository import Damaged, Locked, NoRepository, Refused, RepositoryError, Snapshot
 from lxdnode.drivers.storage import fsutil
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members.db import name_of
-from lxdnode.node.offsite_backups import catalog, targets
+from lxdnode.node.offsite_backups import catalog, manifest, targets
 from lxdnode.node.offsite_backups.jobs import Jobs, Session, check_not_paused, naming
 from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.records.offsite_backups import TARGET_STATES, TARGETS, Target, is_paused
 from lxdnode.node.state import Node
+from lxdnode.node.storage import deletions
+from lxdnode.node.storage.deletions import Expired, Requested, UnneededBackup
 from lxdnode.node.store.tables import Tx
 
 PROBE_URL = "/internal/backup-targets/probe"
@@ -44,7 +46,7 @@ class Maintenance:
                 await repository.probe()
             except NoRepository:
                 await repository.create()
-        await self._probe_everywhere(target)
+        target = msgspec.structs.replace(target, repository=await self._probe_everywhere(target))
         point_of_no_return()
         await self._node.store.transact(
             partial(targets.add, id=id, target=target),
@@ -62,8 +64,8 @@ class Maintenance:
             after.files(),
             after.location,
         )
-        if is_moved:
-            await self._probe_everywhere(new)
+        repository = await self._probe_everywhere(new) if is_moved else old.repository
+        new = msgspec.structs.replace(new, repository=repository)
         point_of_no_return()
         await self._node.store.transact(
             partial(targets.update, id=id, old=old, new=new),
@@ -76,8 +78,12 @@ class Maintenance:
 
     async def check(self, id: str, target: Target, operation: Operation) -> None:
         """Check that all reachable members can use a target, and update its catalogue."""
-        await self._probe_everywhere(target)
+        await self._record_repository(id, await self._probe_everywhere(target), operation)
         await self.synchronize(id, operation)
+
+    async def _record_repository(self, id: str, repository: str, operation: Operation) -> None:
+        record = partial(targets.record_repository, id=id, repository=repository)
+        await self._node.store.transact(record, requestor=operation.author, request="identify backup repository")
 
     async def synchronize(self, id: str, operation: Operation) -> None:
         """Update a target's catalogue from its repository."""
@@ -95,7 +101,8 @@ class Maintenance:
                     await repository.check_writable()
             return id
 
-    async def _probe_everywhere(self, target: Target) -> None:
+    async def _probe_everywhere(self, target: Target) -> str:
+        """Check that all reachable members find the same repository at a target's location, and return its ID."""
         node = self._node
         errors: dict[int, str] = {}
 
@@ -116,6 +123,7 @@ class Maintenance:
             is_unshared = target.location.startswith("/") and "install restic" not in errors[member]
             hint = ". A directory must be shared by all members" if is_unshared else ""
             raise Invalid(f"Member {name_of(node.store.view(), member)} cannot use the target: {errors[member]}{hint}")
+        return own
 
     async def verify(self, id: str, operation: Operation) -> None:
         """Read a target's data back. Damage is recorded, and raised as NodeError."""
@@ -152,11 +160,14 @@ class Maintenance:
             if is_damaged and not deleted:
                 raise Invalid(f'Backup target "{session.target.name}" is damaged. Repair and verify it before pruning')
             session.progress("Deleting backups")
+            with interruptible():
+                repository = await session.repository.probe()  # A mount or a host name may lead elsewhere by now.
+            await self._record_repository(id, repository, operation)
             # A backup with an unreadable snapshot would count as incomplete, and lose its other snapshots.
             unneeded = await catalog.synchronize(self._node, session, deleted, strict=not is_damaged)
             try:
                 with interruptible():
-                    await self._forget(session, [snapshot.id for snapshot in unneeded])
+                    await self._forget(session, _with_reasons(unneeded, deleted, operation.author))
             except (NodeError, RepositoryError):
                 with suppress(NodeError, RepositoryError):  # What could not be deleted is listed again.
                     await catalog.synchronize(self._node, session)
@@ -164,14 +175,16 @@ class Maintenance:
             if not is_damaged:
                 session.progress("Freeing space")
                 with interruptible(), _suggesting_append_only(session.target):
-                    await self._jobs.unlocking(session, session.repository.prune)
+                    await self._jobs.unlocking(session, partial(deletions.prune_repository, session.repository))
 
-    async def _forget(self, session: Session, ids: list[str]) -> None:
-        if not ids:
+    async def _forget(self, session: Session, backups: list[UnneededBackup]) -> None:
+        if not backups:
             return
+        ids = {snapshot for backup in backups for snapshot in backup.snapshots}
+        forget = partial(deletions.forget_backups, session.repository, session.target.name, backups)
         with _suggesting_append_only(session.target):
-            await self._jobs.unlocking(session, partial(session.repository.forget, ids))
-            if set(ids) & {snapshot.id for snapshot in await session.repository.snapshots()}:
+            await self._jobs.unlocking(session, forget)
+            if ids & {snapshot.id for snapshot in await session.repository.snapshots()}:
                 raise Refused("the server did not delete the backups")
 
     async def clean_up(self) -> None:
@@ -189,6 +202,17 @@ class Maintenance:
 
     def _recording(self, id: str, work: Literal["verification", "pruning"]) -> AbstractAsyncContextManager[None]:
         return catalog.recording(self._node, partial(_record_outcome, id=id, work=work), f"record {work} of backups")
+
+
+def _with_reasons(snapshots: list[Snapshot], deleted: Collection[str], requestor: str) -> list[UnneededBackup]:
+    """Group unneeded snapshots by their backup. A user has asked to delete the backups with the IDs in `deleted`."""
+    by_backup: dict[str, list[str]] = {}
+    for snapshot in snapshots:
+        by_backup.setdefault(manifest.tag_of(snapshot, "backup"), []).append(snapshot.id)
+    return [
+        UnneededBackup(id, ids, Requested(requestor) if id in deleted else Expired("the target's retention"))
+        for id, ids in by_backup.items()
+    ]
 
 
 @contextmanager

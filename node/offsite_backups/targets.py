@@ -5,6 +5,8 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
+import msgspec
+
 from lxdnode.drivers.config import InvalidKey, Key, Table, between, boolean, is_true, parse_bits
 from lxdnode.drivers.restic.access import CA_CERTIFICATE, CREDENTIALS, HOST_KEY, REGION, kind_of
 from lxdnode.drivers.storage.snapshot_keys import check_backup_schedule
@@ -136,7 +138,7 @@ def add(tx: Tx, id: str, target: Target) -> None:
 
     Raises:
         AlreadyExists: The name is taken.
-        Invalid: Another target has the location.
+        Invalid: Another target has the location or the repository.
     """
     tx.register_name(TARGETS.kind, target.name, id, f'Backup target "{target.name}" already exists')
     _put(tx, id, target)
@@ -151,10 +153,25 @@ def update(tx: Tx, id: str, old: Target, new: Target) -> None:
     tx.event("backup-target-updated", target_url(new.name))
 
 
+def record_repository(tx: Tx, id: str, repository: str) -> None:
+    """Record the ID of the repository that is now at a target's location.
+
+    Raises:
+        Invalid: Another target has that repository.
+    """
+    if (target := tx.get(TARGETS, id)) and target.repository != repository:
+        _put(tx, id, msgspec.structs.replace(target, repository=repository))
+
+
 def _put(tx: Tx, id: str, target: Target) -> None:
     for other_id, other in tx.all(TARGETS):
         if other_id != id and other.location.rstrip("/") == target.location.rstrip("/"):
             raise Invalid(f'Backup target "{other.name}" has this location already')
+        if other_id != id and target.repository and other.repository == target.repository:
+            raise Invalid(
+                f'Backup target "{other.name}" already has the repository at {target.location}, or a copy of it. Two '
+                "targets would delete each other's backups. Use that target, or choose an empty location"
+            )
     tx.put(TARGETS, id, target)
 
 

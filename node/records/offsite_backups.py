@@ -23,7 +23,12 @@ class Secret(Record, frozen=True):
 
 
 class Target(Record, frozen=True):
-    """Database record of a backup target, keyed by its ID. `secret` is never shown."""
+    """Database record of a backup target, keyed by its ID. `secret` is never shown.
+
+    Attributes:
+        repository: The ID of the restic repository that was last found at `location`. A location can have several
+            spellings, so only this ID tells whether two targets would prune each other's backups.
+    """
 
     name: str = ""
     description: str = ""
@@ -31,6 +36,7 @@ class Target(Record, frozen=True):
     config: dict[str, str] = {}
     secret: Secret = Secret()
     created_at: float = 0.0
+    repository: str = ""
 
 
 class Outcome(Record, frozen=True):

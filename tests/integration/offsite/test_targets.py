@@ -233,6 +233,22 @@ def test_new_directory_gets_a_repository_and_a_key(api: Daemon, tmp_path: Path) 
     run("restic", "--no-cache", f"--repo={tmp_path}/vault", f"--password-file={key_file}", "cat", "config")
 
 
+def test_two_targets_cannot_have_one_repository(api: Daemon, key_file: Path, tmp_path: Path) -> None:
+    """The second target would prune the backups that the first one keeps."""
+    key = ("--key-file", str(key_file))
+    vault = create_repository(tmp_path / "vault")
+    alias = tmp_path / "alias"
+    alias.symlink_to(vault)
+    backup(api, "target", "add", "vault", str(vault), *key)
+    assert '"vault" already has the repository' in refused(api, "target", "add", "again", str(alias), *key)
+
+    alias.unlink()
+    backup(api, "target", "add", "again", str(alias), *key)
+    alias.rename(tmp_path / "other")
+    alias.symlink_to(vault)
+    assert '"vault" already has the repository' in refused(api, "target", "prune", "again")
+
+
 @pytest.mark.release
 def test_directory_must_be_shared_by_all_members(cluster: Cluster, api: Daemon, key_file: Path, tmp_path: Path) -> None:
     vault = create_repository(tmp_path / "mount/vault")
