@@ -15,7 +15,7 @@ from lxdnode.node.evacuation.manager import Evacuations
 from lxdnode.node.evacuation.steps import EvacuationSteps
 from lxdnode.node.exports.manager import Backups
 from lxdnode.node.exports.recovery_writer import RecoveryWriter
-from lxdnode.node.failover import copies
+from lxdnode.node.failover import copies, losses
 from lxdnode.node.failover import db as failover_db
 from lxdnode.node.failover.manager import Failover
 from lxdnode.node.healthchecks.monitor import HealthMonitor
@@ -191,13 +191,15 @@ class InstanceManager:
         ]
 
     def check_removable(self, view: View, number: int) -> None:
-        """Raise NodeError if a member that is about to be removed still has instances or diverged data."""
+        """Raise NodeError if a member that is about to be removed has instances, diverged data or a last copy."""
         held = [instance for _, instance in view.all(INSTANCES) if instance.member == number]
         if held:
             noun = "containers" if all(instance.type == CONTAINER for instance in held) else "instances"
             names = ", ".join(sorted(instance.qualified_name for instance in held))
             raise NodeError(f"node still has the following {noun}: {names}")
         copies.check_none(view, "remove the member", member=number)
+        if last := losses.last_reachable_copies(view, number, self._node.members):
+            raise NodeError(f"Cannot remove the member: it has the last reachable {last[0]}. Start that member first")
 
     def remove_member(self, tx: Tx, number: int) -> None:
         """Delete the instance records of a forcibly removed member, whose data is lost with it."""

@@ -143,7 +143,7 @@ class Recovery:
         view = self._node.store.view()
         number = (member_db.joining(view, name) or member_db.get_by_name(view, name)).number
         members = self._node.members
-        lost = losses.diverged_data(view, number, members)
+        lost = [*losses.diverged_data(view, number, members), *losses.last_reachable_copies(view, number, members)]
         for item in (item for item in _inventory(view, view) if item.member == number):
             rest = item.volume and f": {losses.of_volume(view, item.volume, number, members)}"
             lost.append(item.description + rest)

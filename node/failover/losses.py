@@ -1,4 +1,4 @@
-"""Describe the data that the forced removal of a member gives up."""
+"""Describe the data that the removal of a member gives up."""
 
 from lxdnode.drivers.storage import registry
 from lxdnode.node.failover import copies, freshness, replica_db
@@ -7,6 +7,8 @@ from lxdnode.node.instances import failover_policy
 from lxdnode.node.machinery.timeutil import to_datetime
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.members import Members
+from lxdnode.node.records.failover import MOVE_COPIES, REPLICAS
+from lxdnode.node.storage.retirement import original_of
 from lxdnode.node.store.tables import View
 
 _NOUNS = {"replica": "a replica", "diverged": "diverged data", "move": "a copy from a move"}
@@ -23,6 +25,21 @@ def of_volume(view: View, id: str, member: int, members: Members) -> str:
     until = to_datetime(report.current_at([newest.replica]) if newest.replica else newest.until)
     holder = name_of(view, newest.member)
     return f"{holder} keeps {_NOUNS[newest.kind]} with {copies.period(None, until)}, and later writes are given up"
+
+
+def last_reachable_copies(view: View, member: int, members: Members) -> list[str]:
+    """Describe a member's replicas and copies from moves of which all other copies are on members that are offline."""
+    reachable = members.reachable() - {member}
+    found = []
+    for id in sorted({*view.state.groups(REPLICAS.name), *view.state.groups(MOVE_COPIES.name)}):
+        original = original_of(view, id)
+        holders = {copy.member for copy in copies_of(view, id)}
+        if original and original.member != member and member in holders and holders.isdisjoint(reachable):
+            found.append(
+                f"copy of the {original.volume.on_host} on {name_of(view, member)}: the original is on "
+                f"{name_of(view, original.member)}, which is offline"
+            )
+    return found
 
 
 def diverged_data(view: View, member: int, members: Members) -> list[str]:

@@ -24,8 +24,6 @@ from lxdnode.node.storage.deletions import Expired, Reason, Replaced, Requested,
 
 ROOT = Path(__file__).resolve().parents[3]
 GATE = "node/storage/deletions.py"
-# TEMPORARY: these files do not use the gate yet. Delete this exception when they do.
-NOT_YET_CONVERTED = ("node/failover/", "node/moves/recovery.py")
 
 DESTRUCTIVE = {"delete_volume", "delete_volumes", "delete_leftovers", "restore_volume", "prune", "forget"}
 """Methods of the drivers whose name alone gives them away."""
@@ -73,7 +71,7 @@ def bypasses(tree: ast.AST) -> list[str]:
 
 
 def test_only_the_gate_destroys_data() -> None:
-    checked = ((path, tree) for path, tree in sources() if not path.startswith((GATE, *NOT_YET_CONVERTED)))
+    checked = ((path, tree) for path, tree in sources() if path != GATE)
     found = [f"{path}:{use}" for path, tree in checked for use in bypasses(tree)]
     assert not found, f"Call {GATE} with a reason instead. If the receiver is not a driver, add it to HARMLESS"
 

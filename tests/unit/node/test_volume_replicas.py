@@ -119,7 +119,8 @@ def host(monkeypatch: pytest.MonkeyPatch) -> StandbyHost:
 
 
 async def test_deleting_the_oldest_user_keeps_the_replica_of_the_shared_volume(host: StandbyHost) -> None:
-    host.cluster.commit(lambda tx: (discard_copies(tx, "a"), tx.delete(INSTANCES, "a")))
+    host.cluster.commit(lambda tx: discard_copies(tx, "a"))
+    host.cluster.commit(lambda tx: tx.delete(INSTANCES, "a"))
     host.online = {2, 3}
     await host.dispose_all()
     assert (host.kept(), host.volumes, host.status().status) == ("bx", set(), "Protected")
@@ -142,9 +143,9 @@ async def test_replicas_of_a_removed_member_become_orphans_and_change_their_name
     host: StandbyHost, taken: str
 ) -> None:
     host.volumes.add(taken)
-    host.cluster.commit(
-        lambda tx: [tx.delete(INSTANCES, "a"), tx.delete(INSTANCES, "b"), tx.delete(VOLUMES, "x", "pool")]
-    )
+    host.cluster.commit(lambda tx: tx.delete(INSTANCES, "a"))
+    host.cluster.commit(lambda tx: tx.delete(INSTANCES, "b"))
+    host.cluster.commit(lambda tx: tx.delete(VOLUMES, "x", "pool"))
     await host.dispose_all()
     suffix = db.diverged_suffix(1) if taken else ""
     assert host.volumes == {taken, *(name + suffix for name in ("a", "b", "default_x"))}
@@ -248,3 +249,14 @@ def test_forced_removal_names_the_newest_copy_of_each_volume() -> None:
         "m3 keeps a copy from a move with the writes until 1970-01-01 00:02:00 UTC, and later writes are given up",
         "no other member has a copy, so all of its data is given up",
     ]
+
+
+@pytest.mark.parametrize(("online", "count"), [({1, 2, 3}, 0), ({2, 3}, 2)])
+def test_removal_of_a_standby_names_its_replicas_while_their_originals_are_offline(
+    online: set[int], count: int
+) -> None:
+    cluster = Database({"a": "x"}, "a")
+    cluster.replicate("a", 2)
+    members = Mock(reachable=lambda: online)
+    assert len(losses.last_reachable_copies(cluster.view, 2, members)) == count
+    assert not losses.last_reachable_copies(cluster.view, 3, members)
