@@ -73,6 +73,7 @@ from lxdnode.node.operations.events import Events
 from lxdnode.node.operations.journal import Journal
 from lxdnode.node.operations.operations import Operations
 from lxdnode.node.projects import admission
+from lxdnode.node.records import phases
 from lxdnode.node.records.projects import project_id
 from lxdnode.node.records.schema import SCHEMA
 from lxdnode.node.records.schema_version import check_stored_version
@@ -386,6 +387,7 @@ class _Daemon:
 
 def _admit(tx: Tx) -> None:
     """Enforce the rules that hold for every transaction, whichever request it comes from."""
+    phases.check_transaction(tx)
     attachments.check_transaction(tx)
     admission.check_transaction(tx)
     ports.update_affected(tx)

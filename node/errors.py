@@ -99,6 +99,21 @@ def instance_busy(action: str) -> NodeError:
     return NodeError(with_remedy(f'Instance is busy running a "{action}" operation', remedy))
 
 
+def has_moved(noun: str, name: str) -> Superseded:
+    """Return the error for work on an object, such as an "Instance", that now belongs to another member."""
+    return Superseded(f"{noun} '{name}' has just moved to another member. Repeat the command")
+
+
+def was_renamed(noun: str, old: str, new: str) -> Superseded:
+    """Return the error for a request that has waited while the object that it names got another name."""
+    return Superseded(f"{noun} '{old}' has just been renamed to '{new}'. Repeat the command")
+
+
+def volume_failing_over(name: str) -> Superseded:
+    """Return the error for work on a custom volume that is on its way to another member."""
+    return Superseded(f'Storage volume "{name}" is failing over. Try again afterwards')
+
+
 @contextmanager
 def error_context(prefix: str) -> Iterator[None]:
     """Put `prefix` and a colon before the message of a NodeError, as LXD does to name the step that failed."""

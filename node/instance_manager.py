@@ -164,11 +164,14 @@ class InstanceManager:
             self._recover_volumes,
             self.lifecycle.renames.recover,
         )
+        # These steps lock further instances, which the lock order forbids while volumes are locked.
+        without_volumes = (self._move_recovery.recover, self._recover_volumes)
         for finish in steps:
             with log_recovery_errors():  # The intent records may be unreadable.
                 # A guest could delay the daemon for ever, by ignoring a stop that has its lock.
                 stopped = self._node.unrecovered.difference(self.runner.all())
-                async with self._node.locks.hold_together(stopped, volumes, Action.RECOVER):
+                locked_volumes = () if finish in without_volumes else volumes
+                async with self._node.locks.hold_together(stopped, locked_volumes, Action.RECOVER):
                     await finish()
         for resume in (self.updater.recover, self._node.sagas.recover):
             with log_recovery_errors():

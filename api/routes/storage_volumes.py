@@ -41,7 +41,6 @@ from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members.db import is_clustered, name_of
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects import restrictions
-from lxdnode.node.records.deletions import Moved
 from lxdnode.node.records.instances import INSTANCES, expand
 from lxdnode.node.records.members import STANDALONE
 from lxdnode.node.records.projects import IMAGES_FEATURE, VOLUMES_FEATURE, get_project, with_project
@@ -420,7 +419,7 @@ async def rename_volume(request: ApiRequest) -> Response:
         return operation(_move(request, id, body.pool or pool, new_project, body.name))
     if body.project not in ("", request.project):  # Both projects share the volume. Clients expect an operation.
         return operation(_rename(request, id, body.name))
-    await request.services.storage.volumes.rename(pool, id, body.name, request.caller.author)
+    await request.services.storage.volumes.rename(pool, id, request.arguments["name"], body.name, request.caller.author)
     return created(url(pool, "custom", body.name, project))
 
 
@@ -433,7 +432,7 @@ async def _move_to_member(request: ApiRequest, view: View, id: str, member: int,
         return forward(request, member)
     pool, old = volumes_db.locate(view, id)
     view.get_by_name(POOLS, body.pool or pool)
-    request.node.store.dry_run(lambda tx: volumes_db.mark_deleting(tx, tx.get_by_name(POOLS, pool), id, Moved("")))
+    request.node.store.dry_run(lambda tx: volumes_db.replace_by_copy(tx, id, ""))
     project = request.project_for(VOLUMES_FEATURE, destination)
     new = msgspec.structs.replace(old, name=body.name or old.name, project=project)
     volumes_db.check_new("custom", new.name)
@@ -446,8 +445,8 @@ def _rename(request: ApiRequest, id: str, name: str) -> Operation:
     requestor = request.caller.author
 
     async def run(_operation: Operation) -> None:
-        if name != request.arguments["name"]:
-            await request.services.storage.volumes.rename(request.arguments["pool"], id, name, requestor)
+        if name != (old_name := request.arguments["name"]):
+            await request.services.storage.volumes.rename(request.arguments["pool"], id, old_name, name, requestor)
 
     return request.node.operations.create(
         project=request.project, kind="task", description="Moving storage volume", run=run, requestor=requestor

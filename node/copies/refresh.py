@@ -31,6 +31,7 @@ from lxdnode.node.instances import intents, snapshot_db
 from lxdnode.node.instances.config import vm_disks
 from lxdnode.node.instances.intents import REFRESHES, RefreshIntent
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
+from lxdnode.node.instances.locking import locked
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.volumes.source import CopySource, ImageSource, InstanceSource, SnapshotSource
@@ -99,7 +100,7 @@ class Refreshes:
         self.check_stopped(id)
         async with self._instances.exclusive(id, Action.REFRESH):
             pass  # A busy target is an error, whereas the source is waited for.
-        async with self._node.locks.hold_together([origin.id, id], (), Action.COPY):
+        async with locked(self._node, origin.id, Action.COPY, others=[id]):
             view, record = self._node.store.view(), intents.readable(self._node, origin.id)
             instance, snapshots, freezer = expand(view, origin.id), None, None
             if isinstance(origin, SnapshotSource):

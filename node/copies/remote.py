@@ -25,6 +25,7 @@ from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.config.validation import find_profiles_for_create
 from lxdnode.node.instances.intents import check_no_pending_shift
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
+from lxdnode.node.instances.locking import locked
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.volumes.migration_sink import FINAL, InstanceSink
@@ -210,7 +211,7 @@ class RemoteCopies:
         """
         await self._node.wait_until_ready()
         await wait_connected(sockets, LIVE_SOCKET_NAMES if live_migration else SOCKET_NAMES)
-        async with self._node.locks.hold(id, Action.MIGRATE):
+        async with locked(self._node, id, Action.MIGRATE):
             if not snapshot:
                 check_no_pending_shift(self._node.local_state, id)
             view = self._node.store.view()

@@ -10,10 +10,11 @@ import structlog
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.evacuation import db, policy
-from lxdnode.node.instances import groups, intents
+from lxdnode.node.instances import groups
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.lifecycle.autostart import shutdown_timeout
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
+from lxdnode.node.instances.locking import locked
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.machinery.locks import Action
 from lxdnode.node.moves.db import MoveAborted
@@ -69,8 +70,7 @@ class EvacuationSteps:
 
     async def stop(self, id: str, requestor: str, mode: str) -> None:
         """Stop an instance until this member is restored. `mode` is one of `policy.STOP_MODES`."""
-        async with self._node.locks.hold(id, Action.STOP):
-            intents.current(self._node, id)
+        async with locked(self._node, id, Action.STOP):
             if live := self._runner.live(id):
                 await self._stop(id, self._node.member, requestor, live, mode)
 
@@ -80,7 +80,7 @@ class EvacuationSteps:
         Raises:
             Unavailable: The database does not show the instance's last start or stop yet.
         """
-        async with self._node.locks.hold(id, Action.STOP):
+        async with locked(self._node, id, Action.STOP):
             if self._reports.pending_report(id):
                 raise Unavailable("an earlier start or stop of the instance has not been recorded in the database yet")
             if (live := self._runner.live(id)) and (member := self._get(id).status.stopped_for):
@@ -135,9 +135,8 @@ class EvacuationSteps:
     async def _relocate(self, id: str, request: Relocation, requestor: str) -> None:
         ids = [id, *request.others]
         stop = partial(self._stop_group, request.member, requestor)
-        async with self._node.locks.hold_together(ids, (), Action.MOVE):
+        async with locked(self._node, id, Action.MOVE, others=request.others):
             for one in ids:
-                intents.current(self._node, one)
                 if reason := policy.backup_obstacle(self._node.store.view(), one):
                     raise NodeError(reason if one == id else f'"{self._get(one).name}" must move with it. {reason}')
             for one in ids:
@@ -200,13 +199,10 @@ class EvacuationSteps:
     async def start(self, id: str, requestor: str) -> bool:
         """Start an instance if it was running before the evacuation or restore, and return whether it was due."""
         await self._node.wait_until_ready()
-        async with self._node.locks.hold(id, Action.START):
-            instance = intents.current(self._node, id)
+        async with locked(self._node, id, Action.START):
             if self._runner.live(id) is not None:
                 await self._transact(id, requestor, partial(db.set_stopped_for, id=id, member=0))
             elif policy.should_run(self._get(id)):
-                if instance.phase != "created":
-                    raise NodeError("The outcome of its move is not known yet")
                 await self._runner.start(id, stateful=self._get(id).status.stateful)
                 return True
         return False

@@ -21,7 +21,8 @@ from lxdnode.node.errors import NodeError, instance_busy
 from lxdnode.node.exports import format as backup_format
 from lxdnode.node.exports import signing
 from lxdnode.node.instances import snapshot_db
-from lxdnode.node.instances.intents import readable
+from lxdnode.node.instances.intents import check_no_pending_shift
+from lxdnode.node.instances.locking import locked
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes.backup_paths import backup_path
@@ -133,8 +134,8 @@ class Backups:
         self, instance_id: str, target: Target, stage: Path, container_only: bool, compressor: str
     ) -> None:
         async with AsyncExitStack() as stack:
-            async with self._node.locks.hold(instance_id, Action.BACKUP):
-                readable(self._node, instance_id)
+            async with locked(self._node, instance_id, Action.BACKUP):
+                check_no_pending_shift(self._node.local_state, instance_id)
                 instance = expand(self._node.store.view(), instance_id)
                 volume = self._storage.instance_path(instance.record.pool, instance.qualified_name)
                 if (live := self._runner.live(instance_id)) is None:
@@ -170,8 +171,8 @@ class Backups:
         self, instance_id: str, target: Target, stage: Path, container_only: bool, compressor: str
     ) -> None:
         async with AsyncExitStack() as stack:
-            async with self._node.locks.hold(instance_id, Action.BACKUP):
-                readable(self._node, instance_id)
+            async with locked(self._node, instance_id, Action.BACKUP):
+                check_no_pending_shift(self._node.local_state, instance_id)
                 instance, live = expand(self._node.store.view(), instance_id), self._runner.live(instance_id)
                 snapshots = self._snapshots(instance, container_only)
                 index, description = await self._render_metadata(instance, snapshots, optimized=True)

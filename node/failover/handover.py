@@ -2,7 +2,7 @@
 
 import uuid
 from collections.abc import Collection
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from functools import partial
 
 import msgspec
@@ -254,9 +254,7 @@ class Releases:
                 raise NodeError(failure)
         if any(map(runner.live, ids)):  # This shortens the outage, and causes none if the replication does not work.
             await self._flush(id, handover)
-        async with AsyncExitStack() as locked:
-            for one in ids:
-                await locked.enter_async_context(self._instances.queued(one, Action.STOP))
+        async with self._instances.queued(id, Action.STOP, others=ids):
             await self._stop(self._pending(id, handover))
         return await self._flush(id, handover)
 

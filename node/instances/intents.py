@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from lxdnode.node.errors import NodeError, NotFound, Superseded, Unavailable
+from lxdnode.node.errors import NodeError, NotFound, Unavailable, has_moved
 from lxdnode.node.machinery.local_state import LocalState, N, StateKind, log_recovery_errors
 from lxdnode.node.records.failover import VolumeRef
 from lxdnode.node.records.instances import INSTANCES, Instance
@@ -222,8 +222,7 @@ def check_no_pending_shift(local_state: LocalState, id: str) -> None:
 def current(node: Node, id: str, tx: Tx | None = None) -> Instance:
     """Return an instance's database record, checking that the instance is still on this member.
 
-    Call this after acquiring the instance's lock, because the previous holder may have changed the record.
-    That lock does not prevent a failover, which only a check within the transaction `tx` is sure to notice.
+    The instance's lock does not prevent a failover, which only a check within the transaction `tx` is sure to notice.
 
     Raises:
         NotFound: The instance has been deleted.
@@ -233,7 +232,7 @@ def current(node: Node, id: str, tx: Tx | None = None) -> Instance:
     if instance is None:
         raise NotFound
     if instance.member != node.member:
-        raise Superseded(f"Instance '{instance.name}' has just moved to another member. Repeat the command")
+        raise has_moved("Instance", instance.name)
     return instance
 
 

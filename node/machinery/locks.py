@@ -1,6 +1,8 @@
 """In-process locks, and the actions for which instances and custom volumes are locked."""
 
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
+import math
+import traceback
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -13,10 +15,15 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
+import structlog
 import trio
 
 from lxdnode.node.errors import instance_busy
+from lxdnode.node.machinery.lock_order import OUT_OF_ORDER, Rank, is_in_order, rank_of
 
+logger = structlog.get_logger(__name__)
+_FIRST_RESERVATION = 2.0
+"""Seconds for which a task that wants several locks first keeps later requests away from them."""
 while_waiting: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar("while_waiting", default=nullcontext)
 """Returns the context in which the current task waits for a busy lock. See `operations/turns.py`."""
 
@@ -87,9 +94,11 @@ class Action(Enum):
         return self.text
 
 
-def lock_order(instances: Iterable[str], volumes: Iterable[str]) -> list[str]:
-    """Return the IDs of instances and custom volumes in the order of their locks: instances first, each kind sorted."""
-    return [*sorted(set(instances)), *sorted(set(volumes))]
+_MAY_ADD_LOCKS = (Action.CREATE, Action.UPDATE_IMAGE, Action.RECOVER)
+"""The actions that may take further locks of the rank that they hold, because no holder of such a lock waits for
+theirs. A new object and the volumes of an image update have no other user, and other work waits for a recovery before
+it locks anything.
+"""
 
 
 @dataclass(eq=False)
@@ -101,12 +110,22 @@ class _Session:
 
 
 @dataclass(eq=False)
-class _Waiter:
-    """A task that waits until all of the locks `ids` are free."""
+class _Request:
+    """A task's request for one or more locks, from its wait until the release.
 
-    ids: list[str]
+    Attributes:
+        ranks: The rank of each lock, by ID or name.
+        nurseries: The number of nurseries that the task had open. Tasks in its later nurseries work under these locks.
+        is_reserving: Later requests must leave the locks alone, even while some of them are free.
+    """
+
+    ranks: dict[str, Rank]
+    purpose: Action | str
     task: trio.lowlevel.Task
+    nurseries: int
+    is_reserving: bool = False
     granted: trio.Event = field(default_factory=trio.Event)
+    released: trio.Event = field(default_factory=trio.Event)
 
 
 class Locks:
@@ -115,33 +134,39 @@ class Locks:
     There is one lock per object ID. A released lock passes to the task that has waited longest, among those whose
     other locks are free too. A task may take a lock again that it holds, so that a step can run alone or as a part of
     larger work. Rejected: a `trio.Lock` per object. Three tasks that each want the same two pass them around for ever.
+
+    This class knows no records. To work on an existing instance or volume, use `instances/locking.py` or
+    `storage/locking.py`, which read the record after the wait. `lock_order.py` has the order of the locks.
     """
 
     def __init__(self) -> None:
-        self._owners: dict[str, trio.lowlevel.Task] = {}
-        self._waiters: dict[str, list[_Waiter]] = {}
+        self._owners: dict[str, _Request] = {}
+        self._waiters: dict[str, list[_Request]] = {}
+        self._granted: dict[trio.lowlevel.Task, list[_Request]] = {}
         self._holders: dict[str, Action | str] = {}
         self._pins: list[tuple[str, Action]] = []
         self._sessions: list[_Session] = []
 
     def hold(self, id: str, action: Action) -> AbstractAsyncContextManager[None]:
-        """Lock an instance or volume for the duration of the block, after ending the sessions that conflict."""
+        """Lock an instance for the duration of the block, after ending the sessions that conflict."""
         return self.hold_together([id], (), action)
 
     @asynccontextmanager
-    async def hold_unless_busy(self, id: str, action: Action, patience: float) -> AsyncIterator[None]:
-        """Like `hold`, but do not wait indefinitely for a long action, even if that only gets the lock meanwhile.
+    async def hold_unless_busy(self, ids: Collection[str], action: Action, patience: float) -> AsyncIterator[None]:
+        """Lock instances, but do not wait indefinitely for a long action, even if that only gets a lock meanwhile.
 
         Raises:
-            NodeError: A long action holds the lock after `patience` seconds, or after a multiple of that.
+            NodeError: A long action holds one of the locks after `patience` seconds, or after a multiple of that.
         """
+        self._check_order(self._new_request(dict.fromkeys(ids, Rank.INSTANCE), action))
         async with AsyncExitStack() as stack:
             while True:
                 with trio.move_on_after(patience):
-                    await stack.enter_async_context(self.hold(id, action))
+                    await stack.enter_async_context(self.hold_together(ids, (), action))
                     break
-                if (holder := self.holder(id)) and holder.is_long:
-                    raise instance_busy(holder.text)
+                for holder in map(self.other_holder, ids):
+                    if holder and holder.is_long:
+                        raise instance_busy(holder.text)
             yield
 
     @asynccontextmanager
@@ -150,13 +175,13 @@ class Locks:
     ) -> AsyncIterator[None]:
         """Lock instances and custom volumes, given by ID, for the duration of the block.
 
-        The locks are taken in the order of `lock_order`, and all at once: while one is busy, no other is held.
-        So waiting for a long operation on a volume never blocks its instance, and no two callers can deadlock.
+        The locks are taken all at once: while one is busy, no other is held. So waiting for a long operation on a
+        volume never makes its instance busy.
         """
-        ids = lock_order(instances, volumes)
-        async with self._acquired(ids):
-            with self._shown_as_held(ids, action):
-                for session in [one for one in self._sessions if one.id in ids and action.effect in one.conflicts]:
+        ranks = dict.fromkeys(sorted(instances), Rank.INSTANCE) | dict.fromkeys(sorted(volumes), Rank.VOLUME)
+        async with self._acquired(ranks, action):
+            with self._shown_as_held(list(ranks), action):
+                for session in [one for one in self._sessions if one.id in ranks and action.effect in one.conflicts]:
                     session.scope.cancel()
                     await session.ended.wait()
                 yield
@@ -168,14 +193,23 @@ class Locks:
     @asynccontextmanager
     async def hold_all_named(self, names: Iterable[str], purpose: Action | str) -> AsyncIterator[None]:
         """Hold several locks of `hold_named`. They are taken all at once, as by `hold_together`."""
-        unique = sorted(set(names))
-        async with self._acquired(unique):
-            with self._shown_as_held(unique, purpose):
+        ranks = {}
+        for name in sorted(names):
+            if (rank := rank_of(name)) is None:
+                logger.error(OUT_OF_ORDER, wanted=name, reason="it has no rank")
+            ranks[name] = rank or Rank.LEAF
+        async with self._acquired(ranks, purpose):
+            with self._shown_as_held(list(ranks), purpose):
                 yield
 
-    def hold_briefly(self, id: str) -> AbstractAsyncContextManager[None]:
-        """Hold an object's lock without appearing as its holder, so that operations wait instead of failing as busy."""
-        return self._acquired([id])
+    def hold_briefly(self, id: str, rank: Rank = Rank.INSTANCE) -> AbstractAsyncContextManager[None]:
+        """Hold a lock without appearing as its holder, so that operations wait instead of failing as busy.
+
+        Args:
+            id: The ID of an object, or the name of a lock.
+            rank: The object's rank.
+        """
+        return self._acquired({id: rank_of(id) or rank}, "")
 
     @contextmanager
     def _shown_as_held(self, ids: list[str], purpose: Action | str) -> Iterator[None]:
@@ -188,48 +222,114 @@ class Locks:
                 self._holders.pop(id, None)
             self._holders.update(outer)
 
-    @asynccontextmanager
-    async def _acquired(self, ids: list[str]) -> AsyncIterator[None]:
-        await trio.lowlevel.checkpoint_if_cancelled()
+    def _new_request(self, ranks: Mapping[str, Rank], purpose: Action | str) -> _Request:
+        """Return the current task's request for those of the locks that it does not hold yet."""
         task = trio.lowlevel.current_task()
-        waiter = _Waiter([id for id in dict.fromkeys(ids) if self._owners.get(id) is not task], task)
-        for id in waiter.ids:
-            self._waiters.setdefault(id, []).append(waiter)
+        missing = {id: rank for id, rank in ranks.items() if not self._is_owner(task, id)}
+        return _Request(missing, purpose, task, len(task.child_nurseries))
+
+    def _is_owner(self, task: trio.lowlevel.Task, id: str) -> bool:
+        return id in self._owners and self._owners[id].task is task
+
+    @asynccontextmanager
+    async def _acquired(self, ranks: Mapping[str, Rank], purpose: Action | str) -> AsyncIterator[None]:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        request = self._new_request(ranks, purpose)
+        if trio.current_effective_deadline() == math.inf:  # A wait with a time limit cannot last for ever.
+            self._check_order(request)
+        for id in request.ranks:
+            self._waiters.setdefault(id, []).append(request)
         try:
-            if self._grant(waiter):
+            if self._grant(request):
                 await trio.lowlevel.cancel_shielded_checkpoint()
             else:
                 with while_waiting.get()():
-                    await waiter.granted.wait()
+                    await self._wait(request)
             yield
         finally:
-            if waiter.granted.is_set():
-                self._release(waiter.ids)
+            if request.granted.is_set():
+                self._release(request)
             else:
-                self._dequeue(waiter)
+                self._dequeue(request)
+            self._pass_on(request.ranks)
 
-    def _grant(self, waiter: _Waiter) -> bool:
-        """Give a waiter its locks if all are free, and return whether they were."""
-        if any(id in self._owners for id in waiter.ids):
+    async def _wait(self, request: _Request) -> None:
+        """Wait until a request is granted, without letting later requests take turns with its locks for ever.
+
+        Later requests go first while the present holders work, however long that takes. After that, the request
+        reserves its locks. The reservation has a time limit, because a new holder may take long too, or may depend on
+        a task that is kept waiting. The limit doubles with each attempt, so that it outlasts every holder in the end.
+        """
+        seconds = _FIRST_RESERVATION
+        while len(request.ranks) > 1 and not request.granted.is_set():
+            for holder in [self._owners[id] for id in request.ranks if id in self._owners]:
+                await holder.released.wait()
+            request.is_reserving = True
+            with trio.move_on_after(seconds):
+                await request.granted.wait()
+            request.is_reserving = False
+            self._pass_on(request.ranks)
+            seconds *= 2
+        await request.granted.wait()
+
+    def _grant(self, request: _Request) -> bool:
+        """Give a request its locks if all are available, and return whether they were."""
+        if any(id in self._owners or self._is_reserved(id, request) for id in request.ranks):
             return False
-        self._owners.update(dict.fromkeys(waiter.ids, waiter.task))
-        self._dequeue(waiter)
-        waiter.granted.set()
+        self._owners.update(dict.fromkeys(request.ranks, request))
+        self._granted.setdefault(request.task, []).append(request)
+        self._dequeue(request)
+        request.granted.set()
         return True
 
-    def _dequeue(self, waiter: _Waiter) -> None:
-        for id in waiter.ids:
-            self._waiters[id].remove(waiter)
+    def _is_reserved(self, id: str, request: _Request) -> bool:
+        """Return whether an earlier request reserves a lock, other than one that is waiting for this request's task."""
+        queue = self._waiters[id]
+        return any(
+            earlier.is_reserving and not any(self._is_owner(request.task, other) for other in earlier.ranks)
+            for earlier in queue[: queue.index(request)]
+        )
+
+    def _dequeue(self, request: _Request) -> None:
+        for id in request.ranks:
+            self._waiters[id].remove(request)
             if not self._waiters[id]:
                 del self._waiters[id]
 
-    def _release(self, ids: list[str]) -> None:
-        for id in ids:
+    def _release(self, request: _Request) -> None:
+        for id in request.ranks:
             del self._owners[id]
+        self._granted[request.task].remove(request)
+        if not self._granted[request.task]:
+            del self._granted[request.task]
+        request.released.set()
+
+    def _pass_on(self, ids: Iterable[str]) -> None:
         for id in ids:
-            for waiter in self._waiters.get(id, ()):
-                if id in self._owners or self._grant(waiter):
+            for request in self._waiters.get(id, ()):
+                if id in self._owners or self._grant(request):
                     break
+
+    def _check_order(self, request: _Request) -> None:
+        """Log an error if a request could lead to a deadlock, whether or not it has to wait this time."""
+        if not request.ranks:
+            return
+        wanted = min(request.ranks.values())
+        for held in self._enclosing(request.task):
+            may_share_rank = request.purpose is Action.CREATE or held.purpose in _MAY_ADD_LOCKS
+            if not all(is_in_order(rank, wanted, may_share_rank=may_share_rank) for rank in held.ranks.values()):
+                stack = "".join(traceback.format_stack())
+                logger.error(OUT_OF_ORDER, held=_describe(held), wanted=_describe(request), stack=stack)
+                return
+
+    def _enclosing(self, task: trio.lowlevel.Task) -> Iterator[_Request]:
+        """Yield the granted requests whose blocks cannot end before a task: its own, and those around its nurseries."""
+        yield from self._granted.get(task, ())
+        while nursery := task.parent_nursery:
+            task = nursery.parent_task
+            for request in self._granted.get(task, ()):
+                if nursery in task.child_nurseries[request.nurseries :]:
+                    yield request
 
     def is_awaited(self, id: str) -> bool:
         """Return whether a task is waiting for a lock, alone or together with others."""
@@ -246,11 +346,24 @@ class Locks:
         """
         if (holder := self.holder(id)) is not None and holder.effect in conflicts:
             raise instance_busy(holder.text)
-        session = _Session(id, conflicts)
+        with self._registered(_Session(id, conflicts)) as session, session.scope:
+            yield
+
+    @contextmanager
+    def beside_holder(self, id: str) -> Iterator[None]:
+        """Stop an instance in the block although another task holds its lock.
+
+        An action that gets the lock meanwhile, and that could start the instance or replace its files, begins only
+        after the block. It would otherwise take the dying instance for a running one, and start it again.
+        """
+        with self._registered(_Session(id, (Effect.POWER, Effect.REPLACES_FILES))):
+            yield
+
+    @contextmanager
+    def _registered(self, session: _Session) -> Iterator[_Session]:
         self._sessions.append(session)
         try:
-            with session.scope:
-                yield
+            yield session
         finally:
             self._sessions.remove(session)
             session.ended.set()
@@ -292,4 +405,9 @@ class Locks:
 
     def other_holder(self, id: str) -> Action | None:
         """Return the action for which a task other than the current one holds an object's lock, or None."""
-        return None if self._owners.get(id) is trio.lowlevel.current_task() else self.holder(id)
+        return None if self._is_owner(trio.lowlevel.current_task(), id) else self.holder(id)
+
+
+def _describe(request: _Request) -> str:
+    names = ", ".join(f"{id} ({rank.name})" for id, rank in request.ranks.items())
+    return f"{names} for {request.purpose or 'a moment'}"

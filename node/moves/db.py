@@ -17,6 +17,7 @@ from lxdnode.node.instances import name_reservations, snapshot_db
 from lxdnode.node.instances.config import cloud_init, validation, volatile
 from lxdnode.node.members import db as member_db
 from lxdnode.node.moves import volumes
+from lxdnode.node.records import phases
 from lxdnode.node.records.failover import LEASES, MOVE_COPIES, MoveCopy
 from lxdnode.node.records.instances import INSTANCES, KIND, STATUS, STOPPED, Instance, Status, check_created, expand
 from lxdnode.node.records.members import settings_of
@@ -77,6 +78,8 @@ def begin(
             f'Cannot move instance "{instance.name}": it may run on its offline member until the lease of that '
             "member expires. Wait for its failover"
         )
+    if is_abandoned:
+        phases.act_as(tx, id, phases.Role.RESCUER)
     if instance_db.is_running(tx, id) and not (live or restarts or is_abandoned):
         raise NodeError(RUNNING_ERROR)
     if live and name != instance.name:

@@ -432,7 +432,7 @@ class MoveSource:
             scopes = [stack.enter_context(self._instances.transfers.outgoing(id)) for id in move.handovers]
             with interruptible():
                 await run_until(send, partial(self._node.log.wait_until, is_aborted))
-        if any(scope.cancelled_caught for scope in scopes):
+        if any(scope.cancel_called for scope in scopes):
             raise NodeError("The instance was force-stopped while its files were being transferred")
         if is_aborted():
             raise move_db.MoveAborted(move.handover.name)

@@ -27,6 +27,7 @@ from lxdnode.node.errors import NodeError, Superseded
 from lxdnode.node.exports.format import to_backup_instance
 from lxdnode.node.instances import intents
 from lxdnode.node.instances.config import volatile
+from lxdnode.node.instances.locking import check_lockable
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes.volume_layout import layout_of, root_volume
@@ -170,7 +171,8 @@ class Capturer:
         volumes = [part.id for part in parts if not part.is_root]
         async with self._node.locks.hold_together(instances, volumes, Action.SCHEDULED):
             for id in instances:
-                intents.readable(self._node, id)
+                check_lockable(self._node, id, Action.SCHEDULED)
+                intents.check_no_pending_shift(self._node.local_state, id)
                 volatile.check_restored(expand(self._node.store.view(), id), "back up")
             lives = {id: self._runner.live(id) for id in instances}
             await self._storage.volumes.snapshots.prepare_locked(volumes, Action.SCHEDULED)

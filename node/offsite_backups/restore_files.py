@@ -25,6 +25,7 @@ from lxdnode.drivers.storage.keys import LAST_MAP
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, not_found
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import intents
+from lxdnode.node.instances.locking import locked
 from lxdnode.node.instances.volumes.volume_layout import root_quota, root_volume
 from lxdnode.node.machinery.locks import Action, Effect
 from lxdnode.node.offsite_backups.manifest import SavedBackup, SavedInstance
@@ -248,7 +249,7 @@ class FileRestores:
                 if to_driver_volume(volume) != place.volume:
                     raise NodeError("The volume was renamed during the restore. Repeat it")
                 return volume.config.get(LAST_MAP, "")
-        async with self._node.locks.hold(place.id, Action.SCHEDULED):
+        async with locked(self._node, place.id, Action.SCHEDULED):
             if root_volume(intents.readable(self._node, place.id)) != place.volume:
                 raise NodeError("The instance was renamed during the restore. Repeat it")
             return expand(self._node.store.view(), place.id).local.get(DISK_IDMAP, "")

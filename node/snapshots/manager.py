@@ -23,6 +23,7 @@ from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.intents import SHIFTS, SNAPSHOTS, SnapshotIntent, current, readable
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
+from lxdnode.node.instances.locking import locked
 from lxdnode.node.instances.running import preflight
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.status_writer import StatusWriter
@@ -75,7 +76,7 @@ class Snapshots:
         await self._node.wait_until_ready()
         if stateful:
             self._check_can_checkpoint(instance)
-        async with self._node.locks.hold(instance, Action.SNAPSHOT):
+        async with locked(self._node, instance, Action.SNAPSHOT):
             self._instances.check_not_failing_over(instance)
             return await self.create_locked(instance, name, stateful, requestor, expires_at)
 
@@ -99,7 +100,6 @@ class Snapshots:
         name, expiry = await self._name_and_expiry(instance, name, expires_at)
 
         def reserve(tx: Tx) -> None:
-            current(self._node, instance, tx)
             snapshot_db.reserve(tx, instance, id, name, stateful=stateful, expires_at=expiry)
 
         def confirm(tx: Tx) -> None:
@@ -155,16 +155,11 @@ class Snapshots:
 
     async def rename(self, instance: str, name: str, new: str, requestor: str) -> None:
         """Rename a snapshot and its volume."""
-
-        def rename(tx: Tx, id: str) -> None:
-            current(self._node, instance, tx)
-            snapshot_db.rename(tx, instance, id, new)
-
         await self._node.wait_until_ready()
-        async with self._instances.queued(instance, Action.RENAME_SNAPSHOT), Rollback() as undo:
+        async with self._instances.queued(instance, Action.RENAME_SNAPSHOT) as owner, Rollback() as undo:
             self._instances.check_not_pinned(instance)
             await self._instances.renames.retry_rollback(instance)
-            owner, id = self._get_instance(instance), self._find(instance, name)
+            id = self._find(instance, name)
             self._node.store.dry_run(lambda tx: snapshot_db.rename(tx, instance, id, new))
             await self._instances.root_volumes.recover_snapshot_rename(id)
             await self._node.local_state.put(SNAPSHOTS, id, SnapshotIntent("rename", instance, (name, new)))
@@ -173,7 +168,7 @@ class Snapshots:
             )
             await self._volumes.rename(owner.pool, (owner.qualified_name, name), (owner.qualified_name, new))
             await self._node.store.transact(
-                partial(rename, id=id),
+                lambda tx: snapshot_db.rename(tx, instance, id, new),
                 requestor=requestor,
                 request=f"rename snapshot {owner.qualified_name}/{name}",
                 undo=undo,
@@ -189,15 +184,14 @@ class Snapshots:
         is_expiry = isinstance(reason, Expired)
 
         def mark_deleting(tx: Tx, id: str) -> None:
-            current(self._node, instance, tx)
             # Checked in the transaction: another member may have postponed the expiry.
             if is_expiry and not 0 < snapshot_db.get(tx, instance, id).expires_at <= time.time():
                 raise Superseded(f'Snapshot "{name}" was not deleted: its expiry date has changed')
             snapshot_db.mark_deleting(tx, instance, id, reason or Requested(requestor))
 
-        async with self._instances.queued(instance, Action.SCHEDULED if is_expiry else Action.DELETE_SNAPSHOT):
+        async with self._instances.queued(instance, Action.SCHEDULED if is_expiry else Action.DELETE_SNAPSHOT) as owner:
             self._instances.check_not_pinned(instance)
-            owner, id = self._get_instance(instance), self._find(instance, name)
+            id = self._find(instance, name)
             if not is_expiry:
                 await self._volumes.check_delete(owner.pool, owner.qualified_name, name)
             await self._node.store.transact(
@@ -219,8 +213,7 @@ class Snapshots:
         await self._node.wait_until_ready()
         name = name.removeprefix(f"{self._get_instance(instance).name}/")
         self._find_restorable(instance, name)  # Before the lock, which aborts a backup of the instance.
-        async with self._instances.exclusive(instance, Action.RESTORE):
-            owner = self._get_instance(instance)
+        async with self._instances.exclusive(instance, Action.RESTORE) as owner:
             id = self._find_restorable(instance, name)
             if stateful and not snapshot_db.get(self._node.store.view(), instance, id).stateful:
                 raise NodeError(_NO_STATE)

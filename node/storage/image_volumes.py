@@ -47,7 +47,7 @@ class ImageVolumes:
     async def ensure(self, pool: str, fingerprint: str) -> Volume:
         """Return an image's volume in a pool, creating it if necessary. Concurrent callers share one creation."""
         pool_id, _record = self._node.store.view().get_by_name(POOLS, pool)
-        async with self._node.locks.hold_named(f"image:{fingerprint}:{pool}", "unpack"):
+        async with self._node.locks.hold_named(f"unpack:{fingerprint}:{pool}", "unpack"):
             id = self._find(pool_id, fingerprint)
             if id and not await self._volumes.exists(pool, fingerprint):  # It was deleted manually.
                 await self._volumes.delete(pool, id, self._requestor, reason=Scratch())
@@ -79,8 +79,7 @@ class ImageVolumes:
             return
         for pool_id, pool in view.all(POOLS):
             if id := self._find(pool_id, fingerprint):
-                async with self._pools.mount_lock(pool.name):
-                    await self._volumes.delete(pool.name, id, self._requestor, reason=Scratch())
+                await self._volumes.delete(pool.name, id, self._requestor, reason=Scratch())
 
     @property
     def _requestor(self) -> str:

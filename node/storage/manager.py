@@ -17,6 +17,7 @@ from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.images import Images
 from lxdnode.node.machinery.local_state import log_recovery_errors
+from lxdnode.node.machinery.lock_order import Rank
 from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members.db import name_of
 from lxdnode.node.migration_protocol.session import Sink
@@ -400,9 +401,10 @@ class Storage(Pools):
         """
         await self.make_ready(instance.record.pool, instance.qualified_name)
         for disk in disks.local(self._node.store.view(), instance):
+            volumes_db.check_not_in_takeover(self._node.store.view(), disk.volume, disk.name)
             if self._node.locks.holder(disk.volume):  # A restore or a resize may have unmounted it on purpose.
                 continue
-            async with self._node.locks.hold_briefly(disk.volume):
+            async with self._node.locks.hold_briefly(disk.volume, Rank.VOLUME):
                 pool, volume = volumes_db.locate(self._node.store.view(), disk.volume)
                 if volume.phase == "created":
                     await self.driver(pool).activate(to_driver_volume(volume))

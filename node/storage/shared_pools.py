@@ -26,7 +26,7 @@ from lxdnode.node.members.db import is_clustered
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.records.storage import KIND, NOUN, POOLS, RECOVER, VOLUMES, Pool, to_driver_volume
 from lxdnode.node.state import Node
-from lxdnode.node.storage import deletions, disks, pools_db, recovery_files, volumes_db
+from lxdnode.node.storage import deletions, disks, locking, pools_db, recovery_files, volumes_db
 from lxdnode.node.storage.deletions import Requested, Scratch
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.volume_snapshots import check_no_pending_shift, is_being_restored
@@ -199,7 +199,7 @@ class SharedPools:
         async with self._pools.mount_lock(pool):  # `activate_volumes` may be working from an older database.
             if not self._is_left_active(id):
                 return
-        async with self._node.locks.hold(id, Action.MOVE):  # `_acquire` activates a volume before it owns it.
+        async with locking.hold(self._node, id, Action.MOVE):  # `_acquire` activates a volume before it owns it.
             await self._node.store.confirm()
             if self._is_left_active(id):
                 view = self._node.store.view()
@@ -219,6 +219,7 @@ class SharedPools:
         member = self._node.member
         attached = disks.resolve(self._node.store.view(), project, member, devices)
         for disk in {disk.volume: disk for disk in attached if disk.volume and disk.is_shared}.values():
+            volumes_db.check_not_in_takeover(self._node.store.view(), disk.volume, disk.name)
             if disk.member == member:
                 await self._reactivate(disk.volume)
             else:
@@ -233,9 +234,8 @@ class SharedPools:
         driver = self._pools.driver(pool)
         if driver.path(to_driver_volume(volume)).exists():
             return
-        async with self._node.locks.hold(id, Action.MOVE):
+        async with locking.locked(self._node, id, Action.MOVE) as volume:
             view = self._node.store.view()
-            _pool, volume = volumes_db.locate_on_member(view, id, self._node.member)
             # The volume goes last: its path marks completion.
             for vol in reversed(volumes_db.with_snapshots(view, id, volume)):
                 await driver.activate(vol)
@@ -246,7 +246,7 @@ class SharedPools:
                 raise NodeError(f'Storage volume "{current.name}" has been moved or deleted: try again')
             volumes_db.change_member(tx, pool_id, id, self._node.member)
 
-        async with self._node.locks.hold(id, Action.MOVE):
+        async with locking.hold(self._node, id, Action.MOVE):
             if owner in self._node.members.reachable():
                 response = await self._node.peers.request(owner, "POST", f"/internal/volumes/{id}/release")
                 response.metadata()
@@ -273,8 +273,9 @@ class SharedPools:
         if self._node.locks.holder(id) is Action.MOVE_TO_POOL:
             name = volumes_db.locate(self._node.store.view(), id)[1].name
             raise NodeError(f'Storage volume "{name}" is being moved: try again when the move has finished')
-        async with self._node.locks.hold(id, Action.MOVE):
+        async with locking.hold(self._node, id, Action.MOVE):  # A former owner may still have the volume mounted.
             pool, volume = volumes_db.locate(self._node.store.view(), id)
+            volumes_db.check_not_in_takeover(self._node.store.view(), id, volume.name)
             if is_being_restored(self._node.local_state, id):
                 raise NodeError(
                     f'Storage volume "{volume.name}" is being restored: try again when the restore has finished'

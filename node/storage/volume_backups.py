@@ -37,7 +37,7 @@ from lxdnode.node.records.storage import (
     volume_backup_path,
 )
 from lxdnode.node.state import Node
-from lxdnode.node.storage import backup_db, deletions, snapshots_db, volume_backup_format, volumes_db
+from lxdnode.node.storage import backup_db, deletions, locking, snapshots_db, volume_backup_format, volumes_db
 from lxdnode.node.storage.deletions import Scratch
 from lxdnode.node.storage.direct_backup import check_streamable
 from lxdnode.node.storage.optimized_transfer import OptimizedTransfer
@@ -159,7 +159,7 @@ class VolumeBackups:
     async def delete(self, volume_id: str, id: str, requestor: str) -> None:
         """Delete a backup's file and record."""
         mark_deleting = partial(backup_db.volumes.update, owner=volume_id, id=id, phase="deleting")
-        async with self._node.locks.hold(id, Action.DELETE):
+        async with locking.hold(self._node, id, Action.DELETE):
             await self._node.store.transact(mark_deleting, requestor=requestor, request="delete volume backup")
             await self._remove(volume_id, id)
 

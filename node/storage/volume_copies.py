@@ -17,10 +17,9 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.base import Volume as HostVolume
-from lxdnode.node.errors import Invalid, Superseded, Unavailable, not_found
+from lxdnode.node.errors import Invalid, Unavailable, not_found
 from lxdnode.node.machinery.locks import Action
 from lxdnode.node.operations.cancellation import OperationCancelled, interruptible, point_of_no_return
-from lxdnode.node.records.deletions import Moved
 from lxdnode.node.records.storage import (
     POOLS,
     VOLUMES,
@@ -30,7 +29,7 @@ from lxdnode.node.records.storage import (
     to_driver_volume,
 )
 from lxdnode.node.state import Node
-from lxdnode.node.storage import deletions, snapshots_db, transfer, volumes_db
+from lxdnode.node.storage import deletions, locking, snapshots_db, transfer, volumes_db
 from lxdnode.node.storage.deletions import Scratch
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.volume_snapshots import CheckIdle, RestoreIntent
@@ -151,7 +150,7 @@ class VolumeCopies:
         await self._node.wait_until_ready()
         async with AsyncExitStack() as stack:
             with interruptible():
-                await stack.enter_async_context(self._node.locks.hold_together((), ids, Action.COPY))
+                await stack.enter_async_context(locking.locked(self._node, source.id, Action.COPY, others=ids[1:]))
                 await self._snapshots.prepare_locked(ids, Action.COPY)
             content = self._content(source, target, old)
             target = self.configured(target, source)
@@ -169,9 +168,7 @@ class VolumeCopies:
         view = self._node.store.view()
         # Also before the lock, which aborts a backup of the volume.
         volumes_db.check_movable(view, *volumes_db.locate(view, id), pool, project)
-        async with self._snapshots.locked(id, Action.MOVE_TO_POOL) as (origin, old):
-            if old.name != old_name:
-                raise Superseded(f"Volume '{old_name}' has just been renamed to '{old.name}'. Repeat the command")
+        async with self._snapshots.locked(id, Action.MOVE_TO_POOL, name=old_name) as (origin, old):
             volumes_db.check_movable(self._node.store.view(), origin.pool, old, pool, project)
             new = msgspec.structs.replace(old, name=name, project=project)
 
@@ -242,10 +239,8 @@ class VolumeCopies:
         def confirm(tx: Tx, id: str) -> None:
             snapshots_db.update(tx, id, gained, phase="created")
             if target.replaces:
-                pool = tx.get_by_name(POOLS, volumes_db.locate(tx, target.replaces)[0])
-                if tx.revision(VOLUMES, target.replaces, pool[0]) != target.replaced_revision:
-                    raise Invalid("The volume was changed, or used on another member, during its move. Repeat the move")
-                volumes_db.mark_deleting(tx, pool, target.replaces, Moved(id))
+                _check_original_unchanged(tx, target, content)
+                volumes_db.replace_by_copy(tx, target.replaces, id)
             on_confirm(tx, id)
 
         await self._volumes.create_with(target.pool, target.volume, target.author, make, confirm, target.id)
@@ -290,6 +285,15 @@ class VolumeCopies:
         known = partial(keys.known_volume_keys, driver)
         kept = (msgspec.structs.replace(snapshot, config=known(snapshot.config)) for snapshot in snapshots)
         return {str(uuid.uuid4()): snapshot for snapshot in kept}
+
+
+def _check_original_unchanged(tx: Tx, target: CopyTarget, content: VolumeContent) -> None:
+    """Raise Invalid if the volume that a copy replaces has changed. Its lock ends early if the connection breaks."""
+    pool_id = tx.get_by_name(POOLS, volumes_db.locate(tx, target.replaces)[0])[0]
+    is_edited = tx.revision(VOLUMES, target.replaces, pool_id) != target.replaced_revision
+    present = {snapshot.name for snapshot in snapshots_db.list_snapshots(tx, target.replaces).values()}
+    if is_edited or present != {snapshot.name for snapshot in content.snapshots}:
+        raise Invalid("The volume was changed, or used on another member, during its move. Repeat the move")
 
 
 def driver_snapshots(snapshots: Mapping[str, VolumeSnapshot], volume: Volume) -> dict[str, HostVolume]:

@@ -11,6 +11,7 @@ import msgspec
 
 from lxdnode.drivers.storage import snapshot_keys
 from lxdnode.node.machinery.local_state import StateKind
+from lxdnode.node.machinery.lock_order import Rank
 from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.projects import restrictions
 from lxdnode.node.reconcile.schedules import CLOCK_ERROR, Job, JobScheduler, first_expiry
@@ -71,7 +72,7 @@ class VolumeScheduler:
 
     async def _until_idle(self, id: str) -> None:
         """Wait for a volume's running operation without holding a turn."""
-        async with self._node.locks.hold_briefly(id):
+        async with self._node.locks.hold_briefly(id, Rank.VOLUME):
             pass
 
     def _turn(self, id: str) -> AbstractAsyncContextManager[None]:

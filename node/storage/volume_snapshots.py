@@ -24,13 +24,14 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, local_zone, snapshot_name
-from lxdnode.node.errors import NodeError, NotFound, Superseded, TooLarge
+from lxdnode.node.errors import NodeError, NotFound, TooLarge, volume_failing_over
 from lxdnode.node.machinery.local_state import LocalState, StateKind, log_recovery_errors
+from lxdnode.node.machinery.lock_order import Rank
 from lxdnode.node.machinery.locks import Action
 from lxdnode.node.machinery.work_queue import JobKind
 from lxdnode.node.projects import trash
 from lxdnode.node.records.deletions import RecordedReason
-from lxdnode.node.records.failover import is_volume_handed_over
+from lxdnode.node.records.failover import is_volume_handed_over, takeover_of
 from lxdnode.node.records.storage import (
     POOLS,
     VOLUME_SNAPSHOTS,
@@ -41,7 +42,7 @@ from lxdnode.node.records.storage import (
     to_driver_volume,
 )
 from lxdnode.node.state import Node
-from lxdnode.node.storage import deletions, snapshots_db, volumes_db
+from lxdnode.node.storage import deletions, locking, snapshots_db, volumes_db
 from lxdnode.node.storage.deletions import Expired, Reason, Requested, Scratch
 from lxdnode.node.storage.pools import Pools, apply_size
 from lxdnode.node.store.tables import Tx, View
@@ -130,15 +131,17 @@ class VolumeSnapshots:
         self._pools = pools
 
     @asynccontextmanager
-    async def locked(self, id: str, action: Action, *, consistent: bool = True) -> AsyncIterator[tuple[Driver, Volume]]:
-        """Lock a volume on this member for the block, and yield its driver and record.
+    async def locked(
+        self, id: str, action: Action, *, consistent: bool = True, name: str = ""
+    ) -> AsyncIterator[tuple[Driver, Volume]]:
+        """Lock a volume as `locking.locked` does, prepare it for work on its files, and yield its driver and record.
 
         Args:
             consistent: The files must be consistent. An interrupted restore is completed first, and an interrupted
                 UID/GID shift raises NodeError.
         """
         await self._node.wait_until_ready()
-        async with self._node.locks.hold(id, action):
+        async with locking.locked(self._node, id, action, name=name):
             await self.prepare_locked([id], action, consistent=consistent)
             yield self._find(id)
 
@@ -147,7 +150,7 @@ class VolumeSnapshots:
         for id in ids:
             volumes_db.check_not_reserved(self._find(id)[1])
             if action is not Action.REPLICATE and is_volume_handed_over(self._node.store.view(), id):
-                raise Superseded(f'Storage volume "{self._find(id)[1].name}" is failing over. Try again afterwards')
+                raise volume_failing_over(self._find(id)[1].name)
             if consistent:
                 await self._finish_restore(id, self._requestor)
                 check_no_pending_shift(self._node.local_state, id, self._find(id)[1])
@@ -297,7 +300,7 @@ class VolumeSnapshots:
 
     async def _finish_deletions(self, id: str) -> None:
         await self._node.ready.wait()  # Crash recovery may still need a pending snapshot.
-        async with self._node.locks.hold_briefly(id):
+        async with self._node.locks.hold_briefly(id, Rank.VOLUME):
             if self._has_incomplete(id):
                 await self._node.store.confirm()  # The snapshots or their volume may have changed hands.
             if self._has_incomplete(id):
@@ -338,19 +341,26 @@ class VolumeSnapshots:
     async def recover_and_expire(self) -> None:
         """Complete interrupted restores, and delete snapshots that have expired or were left by failed operations.
 
-        Locked volumes are skipped until the next call.
+        Volumes that are locked or failing over are skipped until the next call.
         """
         for id in sorted({*self._node.local_state.names(_RESTORES), *self._volumes_needing_cleanup()}):
-            if self._node.locks.other_holder(id):
+            if self._node.locks.other_holder(id) or takeover_of(self._node.store.view(), id):
                 continue
             with log_recovery_errors(volume=id):
                 await self.clean_up(id)
 
     async def clean_up(self, id: str) -> None:
         """Complete a volume's interrupted restore, and delete its expired and incomplete snapshots."""
-        async with self._node.locks.hold(id, Action.SCHEDULED):  # An expiry must not abort a backup.
+        try:
+            await self._clean_up(id)
+        except NotFound:  # The volume has left this member, so its restore can never be completed.
+            await self._node.local_state.delete(_RESTORES, id, durably=True)
+            raise
+
+    async def _clean_up(self, id: str) -> None:
+        async with locking.locked(self._node, id, Action.SCHEDULED):  # An expiry must not abort a backup.
             if is_being_restored(self._node.local_state, id):
-                async with self._node.locks.hold(id, Action.RESTORE):
+                async with locking.locked(self._node, id, Action.RESTORE):
                     await self._finish_restore(id, self._requestor)
             # One transaction each: together they may be too large.
             for snapshot in _due(self._node.store.view(), id):
@@ -367,10 +377,8 @@ class VolumeSnapshots:
     def _mark_deleting_if_due(self, tx: Tx, id: str, snapshot: str) -> None:
         """Mark a custom volume snapshot for deletion if it has expired or was left incomplete.
 
-        This is checked in the transaction, because this member may not know yet of a new expiry time or a new owner.
+        This is checked in the transaction, because this member may not know yet of a new expiry time.
         """
-        if volumes_db.locate(tx, id)[1].member != self._node.member:
-            raise NotFound("The storage volume has moved to another cluster member. Repeat the command")
         if (record := tx.get(VOLUME_SNAPSHOTS, snapshot, id)) and _is_due_for_deletion(record):
             reason = Expired("its expiry date") if record.phase == "created" else Scratch()
             snapshots_db.mark_deleting(tx, id, [snapshot], record.deletion or reason)

@@ -1,8 +1,8 @@
 """Create, update, rename and delete this member's custom volumes and image volumes, with crash recovery."""
 
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -34,13 +34,14 @@ from lxdnode.node.records.storage import (
     VOLUME_SNAPSHOTS,
     VOLUMES,
     Volume,
+    VolumeKind,
     name_index,
     to_driver_volume,
     volume_backup_path,
 )
 from lxdnode.node.records.trash import Entry
 from lxdnode.node.state import Node
-from lxdnode.node.storage import deletions, disks, name_reservations, volumes_db
+from lxdnode.node.storage import deletions, disks, locking, name_reservations, volumes_db
 from lxdnode.node.storage.deletions import Reason, Requested, Scratch
 from lxdnode.node.storage.pools import Pools, apply_size, recover_volume_rename
 from lxdnode.node.storage.retirement import NoOriginal, Retirement
@@ -188,22 +189,24 @@ class Volumes:
             reserve, requestor=requestor, request=request, waits=True, pure=True
         )
         created: list[HostVolume] = []  # If `create_data` fails, what has the name is not ours to delete.
-        async with self._node.locks.hold(id, Action.CREATE), Rollback() as undo:
-            undo.add(f"delete volume {volume.name}", self._undo_creation, driver, pool_id, created, id)
+        async with locking.hold(self._node, id, Action.CREATE, fresh.kind), Rollback() as undo:
+            undo.add(f"delete volume {volume.name}", self._undo_creation, driver, pool_id, created, id, fresh.kind)
             await create_data(driver, id)
             created.append(to_driver_volume(fresh))
             await self._resize(driver, fresh)  # A copy inherits the quota of its source.
             await self._transact(requestor, request, confirm, undo)
         await self._node.watermark.advance()  # Crash recovery from an older database state would delete the volume.
 
-    async def _undo_creation(self, driver: Driver, pool_id: str, created: list[HostVolume], id: str) -> None:
+    async def _undo_creation(
+        self, driver: Driver, pool_id: str, created: list[HostVolume], id: str, kind: VolumeKind
+    ) -> None:
         """Delete the data of a locked, pending volume, and only then the record that keeps its name from reuse."""
 
         async def retry(_id: str) -> None:
-            async with self._node.locks.hold(id, Action.CLEAN_UP):
+            async with locking.hold(self._node, id, Action.CLEAN_UP, kind):
                 await self._node.store.confirm()
                 if (volume := self._node.store.view().get(VOLUMES, id, pool_id)) and volume.phase == "pending":
-                    await self._undo_creation(driver, pool_id, created, id)
+                    await self._undo_creation(driver, pool_id, created, id, kind)
 
         with deletions.retried(self._node.jobs, _UNDO_CREATION, id, retry):
             for volume in created:
@@ -245,10 +248,7 @@ class Volumes:
             volumes_db.replace(tx, tx.get_by_name(POOLS, pool), id, *content(volumes_db.get(tx, pool_id, id)))
 
         await self._node.wait_until_ready()
-        async with self._node.locks.hold(id, Action.CHANGE), Rollback() as undo:
-            volume = volumes_db.get(self._node.store.view(), pool_id, id)
-            if not driver.is_shared or volume.phase == "deleting":  # It may have moved during the wait.
-                volumes_db.locate_on_member(self._node.store.view(), id, self._node.member)
+        async with locking.locked(self._node, id, Action.CHANGE) as volume, Rollback() as undo:
             await self._node.store.dry_run_pure(replace)
             changed = msgspec.structs.replace(volume, config=dict(content(volume)[1]))
             await self._node.local_state.put(_CHANGES, id, _UpdateIntent())
@@ -265,15 +265,19 @@ class Volumes:
             await self._transact(requestor, f"change volume {volume.name}", replace, undo)
         await self._node.local_state.delete(_CHANGES, id)
 
-    async def rename(self, pool: str, id: str, name: str, requestor: str) -> None:
-        """Rename a custom volume on this member."""
+    async def rename(self, pool: str, id: str, old_name: str, name: str, requestor: str) -> None:
+        """Rename a custom volume on this member.
+
+        Raises:
+            Superseded: It no longer has `old_name`, by which it was requested.
+        """
         # Recovering an intent record from a previous daemon process requires an up-to-date database.
         await self._node.wait_until_ready()
         # Before the lock, which aborts a backup of the volume.
         await self._node.store.dry_run_pure(lambda tx: volumes_db.rename(tx, tx.get_by_name(POOLS, pool), id, name))
         try:
-            async with self._node.locks.hold(id, Action.RENAME):
-                await self._rename(pool, id, name, requestor)
+            async with locking.locked(self._node, id, Action.RENAME, name=old_name) as old:
+                await self._rename(pool, id, old, name, requestor)
         # Not on cancellation: the data may keep the new name until the next daemon process recovers it.
         except Exception:
             if id in name_reservations.volumes_with_reservations(self._node.store.view()):
@@ -281,12 +285,9 @@ class Volumes:
                     await self._node.deletion_retries.run_or_enqueue(self._release, id)
             raise
 
-    async def _rename(self, pool: str, id: str, name: str, requestor: str) -> None:
+    async def _rename(self, pool: str, id: str, old: Volume, name: str, requestor: str) -> None:
         await self._recover_rename(id)
-        driver, old = (
-            self._pools.driver(pool),
-            volumes_db.locate_on_member(self._node.store.view(), id, self._node.member)[1],
-        )
+        driver = self._pools.driver(pool)
         new, request = msgspec.structs.replace(old, name=name), f"rename volume {old.name}"
         before, after = to_driver_volume(old), to_driver_volume(new)
 
@@ -361,12 +362,12 @@ class Volumes:
         if to_trash:
             await self.trash.wait_for_deletions(record.project)
         request = f"delete volume {self._name(self._node.store.view().get_by_name(POOLS, pool)[0], id)}"
-        async with self._node.locks.hold(id, Action.DELETE):
+        async with self._locked_for_deletion(pool, id, record):
 
             def mark_deleting(tx: Tx) -> tuple[str, Volume]:
                 pool_record = tx.get_by_name(POOLS, pool)
                 volume = volumes_db.get(tx, pool_record[0], id)
-                if volume.kind == "custom":  # It may have moved during the wait for its lock.
+                if volume.kind == "custom":  # This member may not know yet that the volume has moved.
                     volumes_db.locate_on_member(tx, id, self._node.member)
                 if to_trash and volume.kind == "custom":
                     trash.add(tx, id, volume, pool, limits.of_volume(pool, volume), requestor)
@@ -381,6 +382,15 @@ class Volumes:
                 await self._pools.driver(pool).check_delete(await self._node.store.evaluate(destroyed))
             pool_id, volume = await self._transact(requestor, request, mark_deleting)
             await self._remove(pool_id, pool, id, volume, requestor)
+
+    @asynccontextmanager
+    async def _locked_for_deletion(self, pool: str, id: str, requested: Volume) -> AsyncIterator[None]:
+        if requested.kind == "custom":
+            async with locking.locked(self._node, id, Action.DELETE, name=requested.name):
+                yield
+        else:  # An image volume does not keep its pool from being deleted.
+            async with locking.hold(self._node, id, Action.DELETE, requested.kind), self._pools.mount_lock(pool):
+                yield
 
     async def _remove(self, pool_id: str, pool: str, id: str, volume: Volume, requestor: str) -> None:
         """Delete the data of a locked volume, or move it to its trash entry, and then delete its records."""
@@ -448,7 +458,7 @@ class Volumes:
             volumes_db.mark_created(tx, entry.pool, id)
             trash.finish_restore(tx, id, volume.name)
 
-        async with self._node.locks.hold(id, Action.CREATE), Rollback() as undo:
+        async with locking.hold(self._node, id, Action.CREATE), Rollback() as undo:
             await self.trash.check_exists(id, trash.get(self._node.store.view(), project, id)[0])
             reserve = partial(self.reserve_from_trash, project=project, id=id, name=name)
             entry, volume = await self._node.store.transact(
@@ -508,14 +518,14 @@ class Volumes:
         The database must be up to date.
         """
         for id in self._node.local_state.names(_RENAMES):
-            async with self._node.locks.hold(id, Action.RENAME):
+            async with locking.hold(self._node, id, Action.RENAME):
                 with log_recovery_errors(volume=id):
                     await self._recover_rename(id)
         for id in name_reservations.volumes_with_reservations(self._node.store.view()):
             with log_recovery_errors(volume=id):
                 await self._node.deletion_retries.run_or_enqueue(self._release, id)
         for id in self._node.local_state.names(_CHANGES):
-            async with self._node.locks.hold(id, Action.CHANGE):
+            async with locking.hold(self._node, id, Action.CHANGE):
                 with log_recovery_errors(volume=id):
                     with suppress(NotFound):
                         await self._apply_recorded_config(id)
@@ -551,7 +561,7 @@ class Volumes:
         """Delete a volume if a previous daemon process left it pending, or if its deletion was interrupted."""
         self.snapshots.resume_deletions(id)
         if left := self._leftover(id):
-            async with self._pools.mount_lock(left[1]), self._node.locks.hold(id, Action.CLEAN_UP):
+            async with locking.hold(self._node, id, Action.CLEAN_UP, left[2].kind), self._pools.mount_lock(left[1]):
                 await self._confirm_leftover(id)
                 if record := self._leftover(id):  # No other task was about to delete it.
                     pool_id, pool, volume = record

@@ -13,12 +13,13 @@ from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.storage import block_volume_files, keys, registry
 from lxdnode.drivers.storage.base import ContentType
 from lxdnode.drivers.storage.base import Volume as HostVolume
-from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, not_found
+from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, not_found, volume_failing_over
 from lxdnode.node.images import db as image_db
 from lxdnode.node.members.db import check_not_witness
 from lxdnode.node.projects import trash
+from lxdnode.node.records import phases
 from lxdnode.node.records.deletions import Moved, RecordedReason
-from lxdnode.node.records.failover import REPLICAS, discard_copies, replicas_of
+from lxdnode.node.records.failover import REPLICAS, discard_copies, replicas_of, takeover_of
 from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, STOPPED, Instance, expand
 from lxdnode.node.records.instances import KIND as CONTAINER
 from lxdnode.node.records.profiles import PROFILES, Profile
@@ -132,13 +133,21 @@ def locate_on_member(view: View, id: str, member: int) -> tuple[str, Volume]:
 
     Raises:
         NotFound: The volume does not exist, is being deleted or belongs to another member.
+        Superseded: The member has taken the volume over, but does not have its data yet.
     """
     pool, volume = locate(view, id)
     if volume.phase == "deleting":
         raise NotFound(f"Volume '{volume.name}' has been moved or deleted. Repeat the command where it is now")
     if volume.member != member:
         raise NotFound(f"Volume '{volume.name}' is no longer on this member. If it has moved, repeat the command")
+    check_not_in_takeover(view, id, volume.name)
     return pool, volume
+
+
+def check_not_in_takeover(view: View, id: str, name: str) -> None:
+    """Raise Superseded if a volume belongs to a member that has not finished its takeover, and may lack the data."""
+    if takeover_of(view, id):
+        raise volume_failing_over(name)
 
 
 def root_volumes(view: View, pool: str) -> Iterator[Volume]:
@@ -362,6 +371,12 @@ def switch_to_copy(tx: Tx, pool: tuple[str, Pool], id: str, new_pool: str, new_i
     check_movable(tx, pool[1].name, volume, new_pool, new.project)
     _rewrite_users(tx, pool[1].name, volume, new_pool, new.name)
     mark_deleting(tx, pool, id, Moved(new_id))
+
+
+def replace_by_copy(tx: Tx, id: str, copy: str) -> None:
+    """On the target of a move between members, mark an unused volume for deletion in favour of the ID `copy`."""
+    phases.act_as(tx, id, phases.Role.COPY_HOLDER)
+    mark_deleting(tx, tx.get_by_name(POOLS, locate(tx, id)[0]), id, Moved(copy))
 
 
 def check_movable(view: View, pool: str, volume: Volume, new_pool: str, project: str) -> None:

@@ -252,6 +252,7 @@ class Store:
             raise TooLarge(f"the change is too large: {size} bytes, but a transaction is limited to {most}")
 
     def _run(self, func: Callable[[Tx], T], tx: Tx) -> T:
+        tx.member = self.member
         result = func(tx)
         self._admit(tx)
         return result

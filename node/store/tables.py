@@ -301,6 +301,10 @@ class Tx(View):
         self.peek = View(state, on_read)
         self._preview_results: _Results = {}
         self.level = state.level
+        self.member = 0
+        """The ID of the member that commits this transaction. The store sets it."""
+        self.roles: set[tuple[str, str]] = set()
+        """(object ID, role) for each object of another member that this transaction changes. See `phases.act_as`."""
         self.is_mandatory = False
         """Whether this records what has happened on a host, so that budgets and address checks must not refuse it."""
         self.is_routine = False

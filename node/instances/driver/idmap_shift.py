@@ -30,7 +30,7 @@ from lxdnode.node.records.instances import INSTANCES, Expanded, expand
 from lxdnode.node.records.projects import split_qualified
 from lxdnode.node.records.storage import Volume, to_driver_volume
 from lxdnode.node.state import Node
-from lxdnode.node.storage import disks, volume_snapshots, volumes_db
+from lxdnode.node.storage import disks, locking, volume_snapshots, volumes_db
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.volume_snapshots import ShiftIntent
@@ -165,6 +165,10 @@ def rootfs_idmap(instance: Expanded) -> IdMap:
     return decode(instance.status.volatile.get("volatile.last_state.idmap", ""))
 
 
+_AWAITED = (Action.SNAPSHOT, Action.SCHEDULED, Action.REPLICATE, Action.SHIFT_OWNERS)
+"""The actions on a volume for which a start waits. They can begin without a client."""
+
+
 class VolumeShifter:
     """Shifts the ownership of custom volumes to the ID map of the container that uses them, as LXD does.
 
@@ -196,15 +200,12 @@ class VolumeShifter:
         """
         async with AsyncExitStack() as stack:
             for id in sorted(self._volumes(expand(self._node.store.view(), instance).project, devices)):
-                async with self._node.locks.hold_named(f"owners:{id}", "use"):
-                    volume, path = self._find(id)
-                    volumes_db.check_not_reserved(volume)
-                    is_mapped = (
-                        idmap and volume.is_mapped and await trio.to_thread.run_sync(supports_idmapped_mount, path)
-                    )
-                    await self._shift_for(instance, id, () if is_mapped else idmap)
-                    self._starting.append((instance, id))
-                    stack.callback(self._starting.remove, (instance, id))
+                volume, path = self._find(id)
+                volumes_db.check_not_reserved(volume)
+                is_mapped = idmap and volume.is_mapped and await trio.to_thread.run_sync(supports_idmapped_mount, path)
+                await self._shift_for(instance, id, () if is_mapped else idmap)
+                self._starting.append((instance, id))  # Before the next checkpoint, so that no other shift can begin.
+                stack.callback(self._starting.remove, (instance, id))
             yield
 
     def check_not_in_use(self, id: str) -> None:
@@ -244,7 +245,21 @@ class VolumeShifter:
         return volume, self._pools.driver(pool).path(to_driver_volume(volume))
 
     async def _shift_for(self, instance: str, id: str, wanted: IdMap) -> None:
-        volume, path = self._find(id)
+        work = self._node.locks.other_holder(id)
+        if work is not Action.SHIFT_OWNERS and not self._needs_shift(instance, id, wanted):
+            return
+        if work not in (None, *_AWAITED):  # A copy relies on the recorded ID map and may take a long time.
+            raise DriverError(
+                f'Storage volume "{self._find(id)[0].name}" is busy ({work}): try again when that operation has '
+                "finished"
+            )
+        async with locking.locked(self._node, id, Action.SHIFT_OWNERS):
+            if self._needs_shift(instance, id, wanted):  # The volume may have changed during the wait.
+                await self._shifts.shift(id, self._find(id)[1], lambda: _volume_idmap(self._find(id)[0]), wanted)
+
+    def _needs_shift(self, instance: str, id: str, wanted: IdMap) -> bool:
+        """Return whether a volume has another ID map than `wanted`, or raise if the instance cannot use it now."""
+        volume = self._find(id)[0]
         holder = self._node.locks.holder(id)
         if holder in (Action.RESTORE, Action.RECOVER) or volume_snapshots.is_being_restored(self._node.local_state, id):
             raise DriverError(
@@ -254,21 +269,11 @@ class VolumeShifter:
         if disks.is_moving(holder, is_shared=is_shared):
             raise DriverError(f'Storage volume "{volume.name}" is being moved: try again when the move has finished')
         if volume.is_block or is_true(volume.config.get(UNMAPPED)):
-            return
+            return False
         if is_same(_volume_idmap(volume), wanted) and id not in self._shifts.unfinished_ids():
-            return
+            return False
         self._check_unused(instance, id, volume)
-        work = self._node.locks.other_holder(id)
-        if work in (Action.SNAPSHOT, Action.SCHEDULED, Action.REPLICATE):  # These can begin without a client.
-            async with self._node.locks.hold_briefly(id):
-                await self._shift_for(instance, id, wanted)  # The volume may have changed during the wait.
-            return
-        if work:  # A copy relies on the recorded ID map and may take a long time.
-            raise DriverError(
-                f'Storage volume "{volume.name}" is busy ({work}): try again when that operation has finished'
-            )
-        async with self._node.locks.hold(id, Action.SHIFT_OWNERS):
-            await self._shifts.shift(id, path, lambda: _volume_idmap(self._find(id)[0]), wanted)
+        return True
 
     def _check_unused(self, instance: str, id: str, volume: Volume) -> None:
         for other, name in self._instances_using(id).items():

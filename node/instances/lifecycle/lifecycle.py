@@ -5,7 +5,7 @@ runner, volumes to `RootVolumes`, and database writes to transaction functions.
 """
 
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -18,7 +18,7 @@ from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.drivers.instance_exit import Exit
 from lxdnode.drivers.instance_type import CONTAINER, lxd_message
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.node.errors import NodeError, error_message, instance_busy
+from lxdnode.node.errors import NodeError, error_message, has_moved, instance_busy
 from lxdnode.node.images.images import Images
 from lxdnode.node.instances import db
 from lxdnode.node.instances.addresses.maas.registration import Registration
@@ -28,11 +28,12 @@ from lxdnode.node.instances.driver.run_state import Event
 from lxdnode.node.instances.failover_policy import pools_of, should_run
 from lxdnode.node.instances.failures import failure_of, is_looping
 from lxdnode.node.instances.fencing.lease import LeaseHolder, NoLease
-from lxdnode.node.instances.intents import current, wait_for_recovery
+from lxdnode.node.instances.intents import wait_for_recovery
 from lxdnode.node.instances.lifecycle.held_allocations import HeldAllocations
 from lxdnode.node.instances.lifecycle.inflight import Transfers
 from lxdnode.node.instances.lifecycle.removals import Removals
 from lxdnode.node.instances.lifecycle.renames import Renames
+from lxdnode.node.instances.locking import check_lockable, locked
 from lxdnode.node.instances.running import preflight
 from lxdnode.node.instances.running.autorestart import AutoRestarts
 from lxdnode.node.instances.running.exit_policy import Next, after_exit
@@ -65,7 +66,6 @@ from lxdnode.node.records.instances import (
     STOPPED,
     Expanded,
     Instance,
-    check_created,
     expand,
 )
 from lxdnode.node.records.projects import qualify
@@ -324,13 +324,25 @@ class Lifecycle:
             force: Kill the instance. This also completes a pending clean stop and aborts a blocked start.
             stateful: Checkpoint the instance first. It keeps running if the checkpoint fails.
         """
-        force = force or timeout == 0
+        await self._stop(id, timeout, force or timeout == 0, stateful)
+        self._check_stop_holds(id)
+
+    def _check_stop_holds(self, id: str) -> None:
+        """Raise NodeError if an instance is going to another member, which will not learn that it was stopped."""
+        view = self._node.store.view()
+        record = view.get(INSTANCES, id)
+        if record and _is_due_to_run(expand(view, id)):
+            if record.member != self._node.member:
+                raise has_moved("Instance", record.name)
+            self.check_not_failing_over(id)
+
+    async def _stop(self, id: str, timeout: int, force: bool, stateful: bool) -> None:
         if force and await self._abort_start(id):
-            async with self._node.locks.hold(id, Action.STOP):
-                await self.restarts.leave_stopped(id)
-                return
+            await self._stop_after_holder(id)
+            return
         if self.restarts.is_restarting(id, self._exited.get(id)) or self.restarts.is_down(id):
-            await self._stop_crash_loop(id, timeout, force)
+            async with self.queued(id, Action.STOP):
+                await self._stop_for_good(id, timeout, force)
             return
         if force and id in self._exited:
             await self._stop_reboot_loop(id)
@@ -339,10 +351,11 @@ class Lifecycle:
         if stateful:
             self.runner.require_checkpoints(live.type, "Unable to checkpoint the container.")
         if force and self._node.locks.holder(id) is Action.STOP:
+            self.check_not_failing_over(id)  # The new member may take over before this stop could be recorded.
             self.runner.transition(live, Event.REQUEST_STOP)  # The other operation may not have claimed it yet.
             await live.running.kill()
-            async with self._node.locks.hold(id, Action.STOP):
-                return  # The other stop operation has recorded the new state.
+            await self._stop_after_holder(id)
+            return
         if force and (self._may_stall(self._node.locks.holder(id)) or self.transfers.is_outgoing(id)):
             await self._kill_during_operation(id, live)
             return
@@ -501,7 +514,8 @@ class Lifecycle:
         they are after the kill.
         """
         self.transfers.cancel_outgoing(id)
-        await self._stop_running(id, live, timeout=0, force=True)
+        with self._node.locks.beside_holder(id):
+            await self._stop_running(id, live, timeout=0, force=True)
         is_idle = trio.Event()
         self._node.jobs.start(_FINISH_STOP, id, self._finish_stop, id, is_idle)
         with trio.move_on_after(_LOCK_TIMEOUT):  # `lxc delete --force` deletes next, which needs the lock.
@@ -511,7 +525,7 @@ class Lifecycle:
         """Finish a forced stop: wait for the instance's lock, then delete the instance if it is ephemeral."""
         try:
             async with self._node.locks.hold(id, Action.STOP):
-                if self.runner.live(id) is None and self._node.store.view().get(INSTANCES, id) is not None:
+                if self.runner.live(id) is None and self._is_here(id):
                     await self._delete_ephemeral(id)
         finally:
             done.set()
@@ -621,18 +635,26 @@ class Lifecycle:
             except Exception as error:  # Never crash the daemon. The next daemon process retries.
                 logger.error("failed to delete ephemeral instance", instance=name, exc_info=error)
 
-    async def _stop_crash_loop(self, id: str, timeout: int, force: bool) -> None:
-        """Stop an instance that is about to be restarted, is being restarted, or is down after a failure."""
-        async with self.queued(id, Action.STOP):
-            if live := self.runner.live(id):
-                self.restarts.cancel(id)
-                await self._stop_running(id, live, timeout, force)
-                await self._delete_ephemeral(id)
-            elif ended := self._exited.get(id):  # Its exit is handled next.
-                self.runner.transition(ended, Event.DISMISS)
+    async def _stop_after_holder(self, id: str) -> None:
+        """Complete a forced stop that has interrupted another operation, which may have meant the instance to run."""
+        async with self._node.locks.hold(id, Action.STOP):
+            if self._is_here(id):
+                await self._stop_for_good(id, timeout=0, force=True)
+
+    async def _stop_for_good(self, id: str, timeout: int, force: bool) -> None:
+        """Stop a locked instance if it runs, and cancel every start that is planned for it."""
+        if live := self.runner.live(id):
+            self.restarts.cancel(id)
+            await self._stop_running(id, live, timeout, force)
+            await self._delete_ephemeral(id)
+        elif ended := self._exited.get(id):  # Its exit is handled next.
+            self.runner.transition(ended, Event.DISMISS)
+            await self._reports.report(id, STOPPED)
+        else:
+            await self.restarts.leave_stopped(id)
+            if self._is_here(id) and _is_due_to_run(self._reports.expand_with_pending(id)):
                 await self._reports.report(id, STOPPED)
-            else:
-                await self.restarts.leave_stopped(id)
+                await self._delete_ephemeral(id)
 
     async def _stop_reboot_loop(self, id: str) -> None:
         """Force-stop a rebooting instance.
@@ -675,6 +697,10 @@ class Lifecycle:
     def _get(self, id: str) -> Expanded:
         return expand(self._node.store.view(), id)
 
+    def _is_here(self, id: str) -> bool:
+        record = self._node.store.view().get(INSTANCES, id)
+        return record is not None and record.member == self._node.member
+
     def _require_running(self, id: str, message: str) -> InstanceHandle:
         live = self.runner.live(id)
         if live is None:
@@ -684,8 +710,8 @@ class Lifecycle:
     @asynccontextmanager
     async def exclusive(
         self, id: str, action: Action, volumes: Collection[str] = (), others: Collection[str] = ()
-    ) -> AsyncIterator[None]:
-        """Lock an instance for the block. Fails instead of queueing if another operation holds the lock.
+    ) -> AsyncIterator[Instance]:
+        """Lock an instance as `locked` does, but fail instead of queueing if another operation holds the lock.
 
         Args:
             volumes: IDs of custom volumes to lock with it, as by `VolumeSnapshots.locked`. They are waited for, while
@@ -693,23 +719,22 @@ class Lifecycle:
             others: IDs of further instances to lock in the same way.
         """
         ids = [id, *others]
-        for one in ids:
-            await self._check_idle(one, action)
+        name = self._get(id).qualified_name
+        for instance_id in ids:
+            await self._check_idle(instance_id, action)
         may_wait = bool(volumes or others)
+        patience = None if may_wait else _LOCK_TIMEOUT  # The check above misses an operation that is still queued.
+        lock = locked(self._node, id, action, others=others, volumes=volumes, patience=patience, name=name)
         async with AsyncExitStack() as stack:
-            if may_wait:
-                with interruptible():  # A backup can hold a volume's lock for long.
-                    await stack.enter_async_context(self._node.locks.hold_together(ids, volumes, action))
-            else:  # The check above misses an operation that is still queued for the lock.
-                await stack.enter_async_context(self._node.locks.hold_unless_busy(id, action, _LOCK_TIMEOUT))
-            for one in ids if may_wait else ():  # Other operations on the instance may have come first.
-                check_created(current(self._node, one))
-                self._check_available(one, action)
+            with interruptible() if may_wait else nullcontext():  # A backup can hold a volume's lock for long.
+                record = await stack.enter_async_context(lock)
+            for instance_id in ids:
+                self._check_available(instance_id, action)
             if volumes:
                 await self._storage.volumes.snapshots.prepare_locked(volumes, action)
-            for one in ids:
-                await self.renames.retry_rollback(one)
-            yield
+            for instance_id in ids:
+                await self.renames.retry_rollback(instance_id)
+            yield record
 
     async def _check_idle(self, id: str, action: Action) -> None:
         """Raise NodeError if an instance is busy, after waiting for work that its clients cannot foresee."""
@@ -727,6 +752,7 @@ class Lifecycle:
                     pass
         if (holder := self._node.locks.other_holder(id)) is not None:
             raise instance_busy(holder.text)
+        check_lockable(self._node, id, action)  # Also before the lock, which aborts a backup of the instance.
         self._check_available(id, action)
 
     async def _wait_for_recovery(self, id: str, action: Action) -> None:
@@ -740,10 +766,6 @@ class Lifecycle:
         """Raise NodeError if work that does not hold an instance's lock rules an action out."""
         if action.effect not in (Effect.POWER, Effect.FREEZER):
             self.check_not_pinned(id)
-        if self._get(id).record.phase == "moving":
-            raise instance_busy("move")
-        if action is Action.START and self._get(id).record.phase == "deleting":
-            raise instance_busy("delete")  # The next daemon process would delete what the instance writes.
         if action not in (Action.START, Action.STOP):
             self.check_not_failing_over(id)
 
@@ -755,17 +777,15 @@ class Lifecycle:
         return action in (Action.START, Action.RESTART) and not live.run_state.is_claimed
 
     @asynccontextmanager
-    async def queued(self, id: str, action: Action) -> AsyncIterator[None]:
-        """Lock an instance for a short operation, waiting for the current holder to finish.
+    async def queued(self, id: str, action: Action, others: Collection[str] = ()) -> AsyncIterator[Instance]:
+        """Lock an instance for a short operation as `locked` does, waiting for the current holder to finish.
 
         Raises:
-            NodeError: A long operation still holds the lock after `_LOCK_TIMEOUT` seconds, or a move came first.
+            NodeError: A long operation still holds the lock after `_LOCK_TIMEOUT` seconds.
         """
         await self._wait_for_recovery(id, action)
-        async with self._node.locks.hold_unless_busy(id, action, _LOCK_TIMEOUT):
-            if current(self._node, id).phase == "moving":
-                raise instance_busy("move")
-            yield
+        async with locked(self._node, id, action, others=others, patience=_LOCK_TIMEOUT) as record:
+            yield record
 
     def check_not_failing_over(self, id: str) -> None:
         """Raise NodeError if an instance is being handed over, because a change could miss its last replication."""
@@ -776,6 +796,11 @@ class Lifecycle:
         """Raise NodeError if an operation, such as an export, is reading an instance's snapshots."""
         if (reader := self._node.locks.pinned_by(id)) is not None:
             raise instance_busy(reader.text)
+
+
+def _is_due_to_run(instance: Expanded) -> bool:
+    """Return whether an instance's records make a failover, a move or the end of an evacuation start it."""
+    return should_run(instance) or bool(instance.status.stopped_for)
 
 
 def _unless_restored(id: str, deleted: Instance | None, func: Callable[[Tx], None], tx: Tx) -> None:

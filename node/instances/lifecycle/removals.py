@@ -4,7 +4,6 @@ A record stays until its data is gone. It keeps the name from being reused, so a
 """
 
 from collections.abc import Awaitable, Callable
-from functools import partial
 
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.intents import REFRESHES
@@ -17,6 +16,7 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage import deletions
 from lxdnode.node.storage.deletions import Scratch
 from lxdnode.node.storage.instance_snapshots import SnapshotVolumes
+from lxdnode.node.store.tables import Tx
 
 _FINISH = JobKind("finish a deletion in", INSTANCES.name)
 
@@ -56,9 +56,14 @@ class Removals:
     async def remove_snapshot(self, id: str, instance: Instance, snapshot_id: str, snapshot: Snapshot) -> None:
         """Remove a snapshot in the phase `pending` or `deleting`. The caller must hold the instance's lock."""
         reason = snapshot.deletion or Scratch()
+
+        def delete_record(tx: Tx) -> None:
+            owner = tx.get(INSTANCES, id)
+            if owner and owner.member == self._node.member:  # After a failover, the new member has the snapshot.
+                snapshot_db.delete_record(tx, id, snapshot_id)
+
         with deletions.retried(self._node.jobs, _FINISH, id, self._finish):
             await self._snapshots.delete(instance.pool, instance.qualified_name, snapshot.name, reason)
-            delete_record = partial(snapshot_db.delete_record, instance=id, id=snapshot_id)
             await self._node.delete_records(delete_record, "delete record of snapshot")
 
     def resume(self, id: str, instance: Instance) -> None:

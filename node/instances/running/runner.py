@@ -43,6 +43,7 @@ from lxdnode.node.instances.driver.interface import (
 from lxdnode.node.instances.driver.run_state import Event, Phase
 from lxdnode.node.instances.failover_policy import pools_of
 from lxdnode.node.instances.fencing.lease import LeaseHolder
+from lxdnode.node.instances.intents import current
 from lxdnode.node.instances.logs import LogBudget
 from lxdnode.node.instances.running.address_conflicts import AddressGuard
 from lxdnode.node.instances.running.reattach import Reattacher
@@ -50,7 +51,7 @@ from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.machinery.work_queue import JobKind, WorkQueue
 from lxdnode.node.members.db import find_member
 from lxdnode.node.networks.manager import Networks
-from lxdnode.node.records.instances import FROZEN, HEALTH, INSTANCES, RUNNING, STOPPED, Expanded, expand
+from lxdnode.node.records.instances import FROZEN, HEALTH, INSTANCES, RUNNING, STOPPED, Expanded, check_created, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx
@@ -321,6 +322,8 @@ class Runner:
         Raises:
             DriverError: The start failed. No processes are left, and the checkpoint is kept.
         """
+        if not held:  # The target of a live move starts the instance before it owns it.
+            check_created(current(self._node, id))
         unsupported_keys.check_start(instance := expand(self._node.store.view(), id))
         volatile.check_restored(instance, "start")
         self.driver(instance.type).check_host(instance)

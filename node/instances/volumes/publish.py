@@ -25,7 +25,8 @@ from lxdnode.node.images.files import IncomingImage
 from lxdnode.node.images.images import Images, UploadOptions
 from lxdnode.node.instances import db, snapshot_db
 from lxdnode.node.instances.config.image_requirements import PREFIX
-from lxdnode.node.instances.intents import readable
+from lxdnode.node.instances.intents import check_no_pending_shift
+from lxdnode.node.instances.locking import locked
 from lxdnode.node.machinery.locks import Action
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.records.instances import STOPPED, Expanded, expand
@@ -74,9 +75,9 @@ async def publish(
     async with AsyncExitStack() as locks:
         with interruptible():
             await locks.enter_async_context(node.locks.hold_named("publish", source.name))
-            await locks.enter_async_context(node.locks.hold(id, Action.PUBLISH))
+            await locks.enter_async_context(locked(node, id, Action.PUBLISH))
         if not snapshot:
-            readable(node, id)
+            check_no_pending_shift(node.local_state, id)
         instance = _find(node.store.view(), id, snapshot)
         # A project without `features.images` publishes into the default project, but still has its own setting.
         project = source.project if wanted.project == DEFAULT_PROJECT else wanted.project

@@ -10,6 +10,7 @@ from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.storage.base import Driver, Volume
 from lxdnode.node.instances.volumes.volume_layout import root_quota, root_volume
 from lxdnode.node.machinery.local_state import log_recovery_errors
+from lxdnode.node.records.failover import takeover_of
 from lxdnode.node.records.instances import INSTANCES, expand
 from lxdnode.node.records.storage import POOLS, VOLUMES, to_driver_volume
 from lxdnode.node.state import Node
@@ -43,5 +44,5 @@ def _sizes(node: Node, pool: str, only: str = "") -> Iterator[tuple[str, Volume,
             yield id, root_volume(instance), root_quota(expand(view, id))
     for id, volume in view.all(VOLUMES, view.get_by_name(POOLS, pool)[0]):
         is_local = (volume.member, volume.kind, volume.phase) == (node.member, "custom", "created")
-        if only in ("", id) and is_local and not volume.is_block:
+        if only in ("", id) and is_local and not volume.is_block and not takeover_of(view, id):
             yield id, to_driver_volume(volume), parse_size(volume.config.get("size", ""))

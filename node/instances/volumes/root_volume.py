@@ -21,6 +21,7 @@ from lxdnode.drivers.storage.keys import QUOTA_DRIVERS
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import db, intents, name_reservations, snapshot_db
 from lxdnode.node.instances.intents import VOLUMES, VolumeIntent
+from lxdnode.node.instances.locking import locked
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes import source
@@ -121,8 +122,7 @@ class RootVolumes:
             case source.CopySource():
                 await self._copy(pool, name, size, origin)
             case source.SnapshotSource(id=id, snapshot=snapshot):
-                async with self._node.locks.hold(id, Action.COPY):
-                    copied = intents.current(self._node, id)
+                async with locked(self._node, id, Action.COPY) as copied:
                     snapshot_db.find(self._node.store.view(), id, snapshot)  # It may have been deleted meanwhile.
                     await storage.snapshots.copy_to_instance(
                         pool, name, copied.pool, copied.qualified_name, snapshot, size
@@ -145,8 +145,8 @@ class RootVolumes:
     async def _copy(self, pool: str, name: str, size: str, origin: source.CopySource) -> None:
         """Copy an instance's volume and snapshots, possibly into another pool."""
         snapshots = [snapshot.name for snapshot in origin.snapshots]
-        async with self._node.locks.hold(origin.id, Action.COPY):
-            copied = intents.readable(self._node, origin.id)
+        async with locked(self._node, origin.id, Action.COPY) as copied:
+            intents.check_no_pending_shift(self._node.local_state, origin.id)
             freeze = None if origin.allow_inconsistent else freezer_for(self._runner.live(origin.id))
             await self._storage.copy_instance(pool, name, copied, snapshots, size, freeze)
 
@@ -224,14 +224,20 @@ class RootVolumes:
         A block device is shrunk by replacing it, which leaves its mount point empty for a moment. That must wait for a
         move or a backup, which would otherwise copy an empty volume. No device of a running instance is replaced.
         """
-        pool = expand(self._node.store.view(), id).record.pool
-        if self._runner.live(id) or not has_fixed_sizes(self._storage.driver(pool)):
-            await self.resize(id)
-            return
-        async with self._node.locks.hold_briefly(id):
+        if not await self._try_resize(id, is_locked=False):
+            async with self._node.locks.hold_briefly(id):
+                await self._try_resize(id, is_locked=True)
+
+    async def _try_resize(self, id: str, *, is_locked: bool) -> bool:
+        """Resize the root disk of an instance that is still here. Return False if that needs the instance's lock."""
+        async with self._node.locks.hold_briefly(f"size:{id}"):  # The instance may stop or leave during this wait.
             instance = self._node.store.view().get(INSTANCES, id)
-            if instance and instance.member == self._node.member:
-                await self.resize(id)
+            if instance is None or instance.member != self._node.member:
+                return True
+            if not is_locked and not self._runner.live(id) and has_fixed_sizes(self._storage.driver(instance.pool)):
+                return False
+            await self.resize(id)
+            return True
 
     async def prepare_project_move(self, instance: Expanded, moved: Expanded) -> None:
         """Apply the size that an instance has in its new project, or raise Forbidden if that evades a disk limit."""

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock
@@ -19,6 +20,7 @@ from lxdnode.node.instances import intents, snapshot_db
 from lxdnode.node.machinery.local_state import LocalState
 from lxdnode.node.machinery.locks import Locks
 from lxdnode.node.profiles import db as profile_db
+from lxdnode.node.records import phases
 from lxdnode.node.records.failover import (
     DIVERGENCES,
     FAILOVERS,
@@ -33,7 +35,7 @@ from lxdnode.node.records.failover import (
     Replica,
     VolumeRef,
 )
-from lxdnode.node.records.instances import SNAPSHOTS, expand
+from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, expand
 from lxdnode.node.records.members import CLUSTERS, MEMBERS, Cluster, Member
 from lxdnode.node.records.profiles import Profile
 from lxdnode.node.records.settings import CLUSTER, CLUSTER_EXTRA, SETTINGS, Setting
@@ -315,13 +317,19 @@ def test_failover_leaves_out_a_snapshot_that_is_being_deleted(cluster: Database)
 async def test_member_that_has_missed_a_failover_changes_no_snapshot(
     cluster: Database, change: Callable[[Snapshots], Awaitable[object]]
 ) -> None:
+    def as_first_member(func: Callable[[Tx], object], tx: Tx) -> None:
+        tx.member = 1
+        func(tx)
+        phases.check_transaction(tx)
+
     add_replicated_snapshots(cluster, "kept")
     stale = cluster.view
     cluster.fail_over(2)
     node = AsyncMock(member=1, local_state=AsyncMock(names=lambda _kind: []))
     node.store = AsyncMock(view=lambda: stale, dry_run=lambda func: func(Tx(stale.state)))
-    node.store.transact.side_effect = lambda func, **_about: cluster.commit(func)
-    instances = AsyncMock(queued=lambda *_lock: nullcontext(), check_not_pinned=MagicMock(), runner=MagicMock())
+    node.store.transact.side_effect = lambda func, **_about: cluster.commit(partial(as_first_member, func))
+    lock = nullcontext(stale.get(INSTANCES, "one"))
+    instances = AsyncMock(queued=lambda *_lock: lock, check_not_pinned=MagicMock(), runner=MagicMock())
 
     with pytest.raises(Superseded, match="moved to another member"):
         await change(Snapshots(node, AsyncMock(), instances, MagicMock(), MagicMock()))

@@ -154,7 +154,7 @@ async def test_concurrent_creation_on_two_members_is_rejected(place: SharedPoolC
 @pytest.mark.parametrize("other", ["one", "two"])
 async def test_creation_does_not_delete_volume_being_renamed_to_its_name(place: SharedPoolCluster, other: str) -> None:
     id = await place.make(place.one, "a")
-    end_rename = await place.begin("rename", lambda: place.one.rename("p", id, "x", "test"))
+    end_rename = await place.begin("rename", lambda: place.one.rename("p", id, "a", "x", "test"))
     end_creation = await place.begin("make", lambda: place.make(getattr(place, other), "x"))
     place.held["renamed"].append(later := trio.Event())
     async with trio.open_nursery() as ending:
@@ -169,12 +169,12 @@ async def test_name_is_released_after_failure_or_crash(place: SharedPoolCluster)
     id = await place.make(place.one, "a")
     place.images["default_x"] = "unknown"
     with pytest.raises(DriverError, match="already exists"):
-        await place.one.rename("p", id, "x", "test")
+        await place.one.rename("p", id, "a", "x", "test")
     del place.images["default_x"]
     await place.make(place.two, "x")
     place.held["rename"].append(trio.Event())
     async with trio.open_nursery() as dying:
-        dying.start_soon(place.one.rename, "p", id, "y", "test")
+        dying.start_soon(place.one.rename, "p", id, "a", "y", "test")
         await within(5, lambda: not place.held["rename"])
         dying.cancel_scope.cancel()
     await place.daemon(1).recover()
@@ -231,7 +231,7 @@ async def test_rename_is_rolled_back_if_mount_fails(place: SharedPoolCluster, mo
     id = await place.make(place.one, "a")
     monkeypatch.setattr(FakeCeph, "_mount", _fail)
     with pytest.raises(DriverError):
-        await place.one.rename("p", id, "x", "test")
+        await place.one.rename("p", id, "a", "x", "test")
     assert place.images == {"default_a": "data of a"}
 
 
@@ -247,9 +247,9 @@ async def test_failed_rename_rollback_is_finished_later(
 
     monkeypatch.setattr(FakeCeph, "_mount", fall_silent)
     with pytest.raises(DriverError):
-        await place.one.rename("p", id, "x", "test")
+        await place.one.rename("p", id, "a", "x", "test")
     monkeypatch.undo()
-    await (place.daemon(1).recover() if then == "restart" else place.one.rename("p", id, "y", "test"))
+    await (place.daemon(1).recover() if then == "restart" else place.one.rename("p", id, "a", "y", "test"))
     assert place.images == {"default_a" if then == "restart" else "default_y": "data of a"}
     await place.make(place.two, "x")
 
@@ -259,7 +259,7 @@ async def test_rename_fails_if_volume_has_moved_to_another_member(place: SharedP
     id = await place.make(place.one, "a")
     await place.one._transact("test", "move", lambda draft: volumes_db.change_member(draft, "id", id, 2))
     with pytest.raises(NodeError, match="is no longer on this member"):
-        await place.one.rename("p", id, "x", "test")
+        await place.one.rename("p", id, "a", "x", "test")
     assert place.images == {"default_a": "data of a"}
 
 
@@ -269,7 +269,7 @@ async def test_rename_waits_for_startup_recovery(place: SharedPoolCluster) -> No
     # This node is a SimpleNamespace, despite its declared type.
     place.one._node.wait_until_ready = _fail  # type: ignore[method-assign]
     with pytest.raises(DriverError):
-        await place.one.rename("p", id, "x", "test")
+        await place.one.rename("p", id, "a", "x", "test")
     assert place.images == {"default_a": "data of a"}
 
 
@@ -353,7 +353,7 @@ async def test_former_owner_keeps_a_volume_that_it_is_taking_back(place: SharedP
 
 async def test_move_is_refused_if_its_volume_was_renamed_while_it_waited(place: SharedPoolCluster) -> None:
     id = await place.make(place.one, "a")
-    await place.one.rename("p", id, "renamed", "test")
+    await place.one.rename("p", id, "a", "renamed", "test")
     copies = VolumeCopies(place.one._node, place.one._pools, place.one)
     with pytest.raises(NodeError, match="has just been renamed to 'renamed'"):
         await copies.move(id, "a", "p", "default", "b", "test")

@@ -1,6 +1,4 @@
-about: The deletion of a volume's snapshot waits for the volume's move, and then reports success although the
-  snapshot has moved.
-fails_with: wrong content
+about: The deletion of a volume's snapshot waits for the volume's move. It then fails, because the snapshot has moved.
 timing: 1
 steps:
 - - {event: request, kind: launch, choices: [false, true, m3, false, true, wi0, 1], through: m1}

@@ -1,6 +1,4 @@
-about: A volume's snapshot is requested while the volume moves to another member. Both succeed, but the volume has no
-  snapshot.
-fails_with: wrong content
+about: A volume's snapshot is requested while the volume moves to another member. The snapshot moves along, or is refused.
 timing: 6046
 steps:
 - - {event: request, kind: launch, choices: [false, false, m1, false, true, wi4, 1], through: m1}

@@ -1,5 +1,4 @@
-about: A member reads two requests to move one instance. Both succeed, and the instance stays in the phase moving.
-fails_with: stays in a passing phase
+about: A member reads two requests to move one instance. One moves it, and the other fails.
 timing: 1
 steps:
 - - {event: request, kind: launch, choices: [false, true, m1, false, true, wi0, 1], through: m1}
