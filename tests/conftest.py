@@ -15,7 +15,7 @@ import pytest
 
 from lxdnode.drivers.linux import cgroup
 from tests.harness import failure_causes
-from tests.harness.daemons import Daemon
+from tests.harness.daemons import Daemon, lock_order_errors
 from tests.harness.fork_server import ForkServers
 from tests.harness.lab_cases import without_other_lab_cases
 from tests.harness.namespaces import run
@@ -155,6 +155,15 @@ def fork_servers() -> Iterator[ForkServers | None]:
 def _fork_daemons(request: pytest.FixtureRequest, fork_servers: ForkServers | None) -> None:
     """Fork the daemons and admin commands of every module that is not marked `real_exec`."""
     Daemon.fork_servers = None if request.node.get_closest_marker("real_exec") else fork_servers
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _check_lock_order() -> Iterator[None]:
+    """Fail a module in which a daemon has taken a lock out of order, even though no deadlock came of it."""
+    lock_order_errors.clear()
+    yield
+    if lock_order_errors:
+        pytest.fail("\n".join(lock_order_errors.values()), pytrace=False)
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -17,6 +17,7 @@ from typing import Any, ClassVar
 
 from lxdnode.drivers.linux import cgroup
 from lxdnode.drivers.qemu import machine
+from lxdnode.node.machinery.lock_order import OUT_OF_ORDER
 from tests.harness.fork_server import ForkedProcess, ForkServers
 from tests.harness.namespaces import Host, Switch, run
 
@@ -25,6 +26,9 @@ PASSWORD = "lxd-node demo"
 LXD_NODE = Path(sys.executable).with_name("lxd-node")
 TIMEOUT_FACTOR = float(os.environ.get("TEST_PATIENCE", "1"))
 """Multiplier for all timeouts, for slow emulated CPUs (scripts/lab)."""
+_LOCK_ERROR_LENGTH = 8000
+lock_order_errors: dict[Path, str] = {}
+"""The first lock that each stopped daemon has taken out of order, with the stack, by its state directory."""
 
 
 class ApiError(Exception):
@@ -356,6 +360,9 @@ class Daemon:
         mounts = [line.split()[1] for line in Path("/proc/self/mounts").read_text().splitlines()]
         for mount in sorted((m for m in mounts if m.startswith(f"{self.directory}/")), reverse=True):
             run("umount", "-l", mount, check=False)
+        _before, found, rest = self.output().partition(OUT_OF_ORDER)
+        if found:
+            lock_order_errors[self.directory] = f"{self.name}: {found}{rest[:_LOCK_ERROR_LENGTH]}"
 
 
 def processes_of(directory: Path) -> list[int]:

@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
+from lxdnode.node.machinery.lock_order import OUT_OF_ORDER
 from tests.harness import failover
 from tests.harness.chaos.random_workload import (
     backup_operations,
@@ -461,6 +462,8 @@ class Workload(ABC):
             text = logs[name].decode(errors="replace")
             if "Traceback (most recent call last)" in text:
                 self._fault("traceback", f"in the log of {name}")
+            if OUT_OF_ORDER in text:
+                self._fault("lock order", f"see the log of {name}")
             self._report.logged.update(map(self._generalized, re.findall(r"\[error +\] (.*)", text)))
             if member.process and member.process.poll() is not None:
                 self._fault("daemon died", name)
