@@ -57,7 +57,7 @@ _FIRST_RETRY = 1.0
 _REPLICATE = JobKind("replicate", INSTANCES.name)
 _TAKE_OVER = JobKind("take over", INSTANCES.name)
 _START = JobKind("start", INSTANCES.name)
-_DELETE_REPLICA = JobKind("delete the replica of", INSTANCES.name)
+_DELETE_REPLICA = JobKind("delete the replica of", INSTANCES.name, first_retry=5.0)
 _EXPIRE_REPLICA = JobKind("expire the cached replica of", INSTANCES.name)
 _DELETE_PARENTS = JobKind("delete the parent copies of", INSTANCES.name)
 _SET_ASIDE = JobKind("set aside diverged data", DIVERGENCES.name)
@@ -255,7 +255,10 @@ class Failover:
     async def receive(self, request: ReplicaRequest) -> None:
         """Update this member's replicas of a group. Raises NodeError or DriverError."""
         await self._node.wait_until_ready()
-        await self.move_recovery.finish_departures(request.replicas)
+        if request.transfer.move:
+            await self.move_recovery.finish_departures(request.replicas)
+        else:  # What an aborted move has brought here would count as an obstacle.
+            await self.move_recovery.finish_moves(request.replicas)
         await self.standby.receive(request)
 
     async def _dispose(self, id: str) -> None:

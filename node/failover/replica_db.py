@@ -213,10 +213,14 @@ def _name_conflict(view: View, instance: Expanded, member: int) -> str:
     for disk in disks.of_instance(view, instance):
         if failover_policy.is_replicated(view, disk.pool) and member in disk.namesakes:
             return f'has its own volume "{disk.name}" in pool "{disk.pool}" (rename or delete it)'
-    for _key, left in view.all(DIVERGENCES, str(member)):
-        if left.name == instance.qualified_name or any(map(left.has, volume_ids(view, [instance]))):
-            return "has yet to return and set its old data of the instance aside"
-    return ""
+
+    def index() -> set[str]:  # A dead member may have left hundreds of records, and each instance asks.
+        records = (left for _key, left in view.all(DIVERGENCES, str(member)))
+        return {word for left in records for word in (left.name, left.container, *left.volume_ids)}
+
+    left = view.cached((_name_conflict, member), index)
+    is_left = bool(left) and not left.isdisjoint([instance.qualified_name, *volume_ids(view, [instance])])
+    return "has yet to return and set its old data of the instance aside" if is_left else ""
 
 
 # Replication

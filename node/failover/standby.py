@@ -110,7 +110,7 @@ class Standby:
         """Return the `obstacle` of a request's replicas. A takeover would find it only when it is too late."""
         node = self._node
         for id in request.transfer.instances:
-            if obstacle := _missing_interface(expand(node.store.view(), id)):
+            if obstacle := missing_interface(expand(node.store.view(), id)):
                 return obstacle
         volumes = list[VolumeRef]()
         for id, replica in request.replicas.items():
@@ -298,7 +298,7 @@ def _with_only(replica: Replica, names: Collection[str]) -> Replica:
     return msgspec.structs.replace(replica, copies=tuple(copy for copy in replica.copies if copy.name in names))
 
 
-def _missing_interface(instance: Expanded) -> str:
+def missing_interface(instance: Expanded) -> str:
     """Return the `obstacle` that this host lacks the parent of one of an instance's NICs, or ""."""
     for name, device in instance.devices.items():
         parent = device.get("parent") if device.get("type") == "nic" else None

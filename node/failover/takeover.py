@@ -14,7 +14,7 @@ from lxdnode.node.errors import NodeError, Unavailable, error_message
 from lxdnode.node.failover import db, freshness, handover, replica_db, takeover_db
 from lxdnode.node.failover.differences import Differences
 from lxdnode.node.failover.diverged import DivergedData
-from lxdnode.node.failover.standby import Standby
+from lxdnode.node.failover.standby import Standby, missing_interface
 from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.fencing.lease import LeaseHolder
@@ -125,9 +125,16 @@ class Takeovers:
                 await self._standby.check_present(volume)
         await self._standby.check_names_free(parts)
 
+    def _check_interfaces(self, id: str) -> None:
+        view = self._node.store.view()
+        for obstacle in filter(None, map(missing_interface, groups.of(view, expand(view, id)))):
+            raise NodeError(f"{name_of(view, self._node.member)} {obstacle}")
+
     async def _take_from_member(self, id: str, pending: Handover) -> None:
         try:
             await self._check_promotable(id)
+            if not pending.accepts_loss:  # The instance still serves where it is.
+                self._check_interfaces(id)
             await self._commit(id, await handover.obtain_release(self._node, id, pending))
         except (NodeError, DriverError, OSError) as error:
             if pending.accepts_loss and isinstance(error, Unavailable):

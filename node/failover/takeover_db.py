@@ -40,6 +40,7 @@ from lxdnode.node.records.failover import (
     VolumeRef,
     by_volume,
     pending_handover,
+    remove_from_takeovers,
     replicas_of,
     set_replica,
     takeover_of,
@@ -192,7 +193,7 @@ def take_over(
     if not plan.is_complete:
         _keep_newer_data(tx, plan)
     left = _leave_behind(tx, plan)
-    _leave_earlier_takeovers(tx, volumes)
+    remove_from_takeovers(tx, volumes)
     for instance in group:
         _change_instance_member(tx, instance, host)
         _add_events(tx, instance, host.member, reasons[instance.id], current_at)
@@ -358,19 +359,6 @@ def _new_divergence(tx: Tx, id: str, name: str, volumes: Collection[VolumeRef], 
         with suppress(NotFound):  # An old replica can have a volume that was deleted since.
             custom[volume.id] = volumes_db.locate(view, volume.id)[1]
     return Divergence(id, name, db.diverged_suffix(at), tuple(volumes), project=project, custom=custom)
-
-
-def _leave_earlier_takeovers(tx: Tx, ids: Collection[str]) -> None:
-    """Take volumes out of the takeovers that their old member has not finished. It still has to provide the others."""
-    for key in {takeover_of(tx.peek, id) for id in ids} - {""}:
-        earlier = tx.get(TAKEOVERS, key)
-        assert earlier is not None
-        volumes = tuple(part for id, parts in by_volume(earlier.volumes).items() if id not in ids for part in parts)
-        instances = tuple(id for id in earlier.instances if id not in ids)
-        if volumes:
-            tx.put(TAKEOVERS, key, Takeover(earlier.member, earlier.source, instances, volumes, earlier.copy))
-        else:
-            tx.delete(TAKEOVERS, key)
 
 
 def _change_instance_member(tx: Tx, instance: Expanded, host: instance_db.Host) -> None:

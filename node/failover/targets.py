@@ -49,7 +49,9 @@ def choose_target(node: Node, instance: Expanded, targets: Mapping[str, int], ex
     reasons = []
     obstacles = replica_db.standby_obstacles(view, instance, node.members)
     obstacles |= dict.fromkeys(exclude, "has failed to start it")
-    for found in replica_db.group_replicas(view, groups.of(view, instance)):
+    replicas = replica_db.group_replicas(view, groups.of(view, instance))
+    # A recorded obstacle rules out nothing, because it is not checked again while the instance's member is down.
+    for found in sorted(replicas, key=lambda found: bool(found.obstacle)):
         member = found.member
         if found.is_outdated:
             continue

@@ -18,12 +18,12 @@ from lxdnode.node.instances.config import cloud_init, validation, volatile
 from lxdnode.node.members import db as member_db
 from lxdnode.node.moves import volumes
 from lxdnode.node.records import phases
-from lxdnode.node.records.failover import LEASES, MOVE_COPIES, MoveCopy
+from lxdnode.node.records.failover import FAILING_OVER, LEASES, MOVE_COPIES, MoveCopy, remove_from_takeovers
 from lxdnode.node.records.instances import INSTANCES, KIND, STATUS, STOPPED, Instance, Status, check_created, expand
 from lxdnode.node.records.members import settings_of
 from lxdnode.node.records.projects import qualify
 from lxdnode.node.records.storage import POOLS
-from lxdnode.node.storage import backup_db, volumes_db
+from lxdnode.node.storage import backup_db, disks, volumes_db
 from lxdnode.node.store.tables import Tx
 
 RUNNING_ERROR = "Instance is running. Stop it first"
@@ -80,6 +80,10 @@ def begin(
         )
     if is_abandoned:
         phases.act_as(tx, id, phases.Role.RESCUER)
+    if is_abandoned and operation != FAILING_OVER:
+        # Otherwise the offline member would go on with its takeover when it returns, and evict the new owner.
+        shared = (disk.volume for disk in disks.of_instance(tx.peek, expand(tx, id)) if disk.is_shared)
+        remove_from_takeovers(tx, [id, *shared])
     if instance_db.is_running(tx, id) and not (live or restarts or is_abandoned):
         raise NodeError(RUNNING_ERROR)
     if live and name != instance.name:

@@ -166,7 +166,7 @@ class MoveRecovery:
             await self._instances.runner.kill_by_name(intent.name)
             if self._storage.shared.is_shared(intent.pool):
                 del unused[id]
-                await self._root_volumes.release(created, intent.snapshots, deletions.Scratch())  # It deletes nothing.
+                await self._root_volumes.release_shared(created, intent.snapshots)
         for volume, reason in (await self._reasons_to_delete(intent, unused)).items():
             if not self._is_unused(unused[volume][-1]):  # A client may have reused the name meanwhile.
                 continue

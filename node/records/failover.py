@@ -1,6 +1,6 @@
 """Database records of leases, handovers and failovers, and of the other copies of volumes, such as replicas."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Literal
 
 import msgspec
@@ -296,6 +296,19 @@ def takeover_of(view: View, id: str) -> str:
         return {volume.id: key for key, takeover in view.all(TAKEOVERS) for volume in takeover.volumes}
 
     return view.cached(takeover_of, index).get(id, "")
+
+
+def remove_from_takeovers(tx: Tx, ids: Collection[str]) -> None:
+    """Take instances and volumes out of the takeovers that a failed member has not finished. It keeps the others."""
+    for key in {takeover_of(tx.peek, id) for id in ids} - {""}:
+        earlier = tx.get(TAKEOVERS, key)
+        assert earlier is not None
+        volumes = tuple(part for id, parts in by_volume(earlier.volumes).items() if id not in ids for part in parts)
+        instances = tuple(id for id in earlier.instances if id not in ids)
+        if volumes:
+            tx.put(TAKEOVERS, key, Takeover(earlier.member, earlier.source, instances, volumes, earlier.copy))
+        else:
+            tx.delete(TAKEOVERS, key)
 
 
 def pending_handover(view: View, id: str) -> Handover | None:

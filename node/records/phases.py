@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum, auto
 
-from lxdnode.node.errors import NotFound, Superseded, has_moved, volume_failing_over
+from lxdnode.node.errors import NotFound, Superseded, Unavailable, has_moved, volume_failing_over
 from lxdnode.node.records.failover import FAILING_OVER, TAKEOVERS, takeover_of
 from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, Instance, Snapshot
 from lxdnode.node.records.members import MEMBERS
@@ -129,6 +129,7 @@ def check_transaction(tx: Tx) -> None:
     Raises:
         Superseded: The object belongs to another member, is in another phase, or is a volume in an unfinished takeover.
         NotFound: The instance or volume of a snapshot no longer exists.
+        Unavailable: The instance is in an unfinished takeover.
     """
     after = tx.preview()
     for table, group, id in list(tx.written_keys):
@@ -201,12 +202,18 @@ def _is_removed(tx: Tx, number: int) -> bool:
 
 
 def _check_not_in_takeover(tx: Tx, change: _Change) -> None:
-    """Refuse any change of a volume whose new owner may lack its data, except by a takeover or a forced removal."""
-    if not isinstance(change.old, Volume):
+    """Refuse what would bypass an unfinished takeover: any change of its volumes, and a new phase of its instances.
+
+    The transaction may do so if it also changes the takeover, or removes its member by force.
+    """
+    is_leaving = _phase(change.old) == TAKEN_OVER and _identity(change.old) != _identity(change.new)
+    if change.old is None or not (is_leaving or isinstance(change.old, Volume)):
         return
     tx.raw_records(TAKEOVERS.name, "")  # Conflict with a takeover that commits first.
     key = takeover_of(tx.peek, change.id)
     if key and (TAKEOVERS.name, "", key) not in tx.written_keys and not _is_removed(tx, change.old.member):
+        if is_leaving:
+            raise Unavailable(f"Instance '{change.old.name}' is failing over. Try again afterwards")
         raise volume_failing_over(change.old.name)
 
 

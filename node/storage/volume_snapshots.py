@@ -309,9 +309,9 @@ class VolumeSnapshots:
     def _has_incomplete(self, id: str) -> bool:
         """Return whether a complete volume of this member has partly created or partly deleted snapshots."""
         view = self._node.store.view()
-        with suppress(NotFound):
-            if volumes_db.locate_on_member(view, id, self._node.member)[1].phase == "created":
-                return any(snapshot.phase != "created" for _id, snapshot in view.all(VOLUME_SNAPSHOTS, id))
+        if any(snapshot.phase != "created" for _id, snapshot in view.all(VOLUME_SNAPSHOTS, id)):
+            with suppress(NotFound):
+                return volumes_db.locate_on_member(view, id, self._node.member)[1].phase == "created"
         return False
 
     async def remove_all(self, id: str, reason: Reason) -> None:

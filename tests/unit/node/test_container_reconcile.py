@@ -3,6 +3,7 @@
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -26,11 +27,12 @@ class Host:
         result = trio.Event()
         result.set()
         runner = SimpleNamespace(discovered=result, apply=self._note("apply"), kill_by_name=self._note("end"))
-        data = SimpleNamespace(release=self._note("leave"))
+        data = SimpleNamespace(release_shared=self._note("leave"))
         shared = SimpleNamespace(
             active_instances=lambda: [("ceph", "c")], snapshots=lambda pool, name: [], is_taken_over=_no
         )
-        storage, containers = SimpleNamespace(shared=shared), SimpleNamespace(runner=runner, root_volumes=data)
+        storage = SimpleNamespace(shared=shared)
+        containers = SimpleNamespace(runner=runner, root_volumes=data, removals=Mock())
         self.changes = InstanceReconciler(cast(Any, node), cast(Any, storage), cast(Any, containers))
 
     def _note(self, what: str) -> Any:

@@ -137,6 +137,7 @@ _UNCHECKED = {
     "instances/lifecycle/autostart.py": "only waits for a start",
     "instances/lifecycle/lifecycle.py": "creates instances, and ends their processes wherever they belong",
     "instances/lifecycle/reconcile.py": "stops instances that have left",
+    "instances/lifecycle/removals.py": "finishes a deletion",
     "instances/lifecycle/undelete.py": "creates the record",
     "instances/qemu/failed_writes.py": "resumes a process",
     "instances/running": "follows the processes",

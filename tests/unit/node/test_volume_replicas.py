@@ -1,6 +1,6 @@
 """A replica belongs to its volume, and is deleted only for a reason. The transactions are real, the pools are not."""
 
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, nullcontext
 from unittest.mock import AsyncMock, MagicMock, Mock
 
@@ -15,11 +15,16 @@ from lxdnode.node.failover import db, losses, replica_db, replication, status
 from lxdnode.node.failover.inventory import copies_of
 from lxdnode.node.failover.replica_db import Transfer
 from lxdnode.node.failover.standby import RECEIVED, Standby
+from lxdnode.node.failover.takeover import Takeovers
+from lxdnode.node.moves import db as move_db
+from lxdnode.node.records import phases
 from lxdnode.node.records.failover import (
+    HANDOVERS,
     LEASES,
     MOVE_COPIES,
     TAKEOVERS,
     Copy,
+    Handover,
     Lease,
     MoveCopy,
     Replica,
@@ -29,8 +34,9 @@ from lxdnode.node.records.failover import (
 )
 from lxdnode.node.records.instances import INSTANCES
 from lxdnode.node.records.members import Member
-from lxdnode.node.records.storage import VOLUMES
+from lxdnode.node.records.storage import POOLS, VOLUMES, Pool
 from lxdnode.node.storage.retirement import Retirement
+from lxdnode.node.store.tables import Tx
 from tests.harness.failover_database import Database, devices
 
 MEMBERS = Mock(
@@ -260,3 +266,39 @@ def test_removal_of_a_standby_names_its_replicas_while_their_originals_are_offli
     members = Mock(reachable=lambda: online)
     assert len(losses.last_reachable_copies(cluster.view, 2, members)) == count
     assert not losses.last_reachable_copies(cluster.view, 3, members)
+
+
+def commit_as(cluster: Database, member: int, func: Callable[[Tx], object]) -> None:
+    def checked(tx: Tx) -> None:
+        tx.member = member
+        func(tx)
+        phases.check_transaction(tx)
+
+    cluster.commit(checked)
+
+
+def test_rollback_of_an_earlier_move_does_not_end_a_takeover() -> None:
+    cluster = taken_over()
+    with pytest.raises(Unavailable, match="is failing over"):
+        commit_as(cluster, 2, lambda tx: move_db.roll_back(tx, "b", 2))
+
+
+def test_move_from_an_offline_member_ends_its_takeover_on_shared_storage() -> None:
+    """That member would otherwise evict the new owner when it returns."""
+    cluster = Database({"b": "x"}, "b")
+    cluster.commit(lambda tx: tx.put(POOLS, "pool", Pool(name="pool", driver="ceph")))
+    cluster.expire(1, {"b": 2})
+    cluster.take_over(2)
+    commit_as(cluster, 3, lambda tx: move_db.begin(tx, "b", "b", "rescue", is_abandoned=True))
+    assert not list(cluster.view.all(TAKEOVERS))
+
+
+async def test_handover_is_aborted_before_the_stop_if_its_target_lacks_an_interface() -> None:
+    cluster = Database({"b": ""}, "b")
+    cluster.change("b", devices={"eth0": {"type": "nic", "nictype": "macvlan", "parent": "missing0"}})
+    cluster.commit(lambda tx: tx.put(HANDOVERS, "b", Handover("token", 1, 2, "a test")))
+    node = cluster.node(2)
+    await Takeovers(node, *(AsyncMock() for _argument in range(8))).commit("b")
+    [(_id, aborted)] = cluster.view.all(HANDOVERS)
+    assert aborted.error.startswith("m2 lacks the interface missing0")
+    node.peers.request.assert_not_called()
