@@ -28,6 +28,7 @@ _GRACE = 5.0
 """Seconds for which a copy still counts after its host has become unreachable. No member can know that at once."""
 _MARKER = re.compile(r"m\d+")
 _REPLICA_DIRECTORY = "/.replica-"
+_RECEIVED_COPY = re.compile(r"/\.replica-received-[^/]+/(\w+)")
 _RESTORE_TEST = "restore-test-"
 
 
@@ -49,9 +50,15 @@ def _holdings(model: Model) -> set[tuple[int | str, str]]:
     return {*in_items, *((entry.name, marker) for entry in model.diverged for marker in _file_names(entry.data))}
 
 
+def _is_unfinished_transfer(directory: str) -> bool:
+    """Return whether a directory is in a received copy whose replication has never come as far as its commit."""
+    match = _RECEIVED_COPY.search(directory)
+    return match is not None and match[1] not in world.offered_copies
+
+
 def _markers_below(path: Path) -> Iterator[str]:
     walk = os.walk(path) if path.is_dir() else [(str(path.parent), [], [path.name])]
-    for directory, _directories, names in walk:
+    for directory, _directories, names in (row for row in walk if not _is_unfinished_transfer(row[0])):
         yield from filter(_MARKER.fullmatch, names)
         if block_volume_files.FILE in names:
             with open(f"{directory}/{block_volume_files.FILE}", "rb") as disk:

@@ -9,6 +9,7 @@ import traceback
 from collections.abc import AsyncIterator, Callable
 from typing import Any, NoReturn
 
+import msgspec
 import structlog
 import trio
 from cryptography import x509
@@ -23,10 +24,11 @@ from lxdnode.node.diagnostics import checks
 from lxdnode.node.machinery import garbage_collector
 from lxdnode.node.members import members
 from lxdnode.node.networks.repairs import NetworkRepairer
+from lxdnode.node.records.failover import REPLICAS, Replica
 from lxdnode.node.state import Node
 from lxdnode.node.store.store import Store
 from lxdnode.node.tls import keypair
-from lxdnode.raft.fsm.transaction import Outcome, Transaction
+from lxdnode.raft.fsm.transaction import Outcome, Put, Transaction
 from tests.harness.chaos.simulation import breakpoints, rules
 from tests.harness.chaos.simulation.fakes.patches import Patches, returning, returning_soon
 from tests.harness.chaos.simulation.host import Process, current_host
@@ -55,6 +57,8 @@ def _open_and_register_store(store: Store, *arguments: Any) -> None:
 
 async def _commit_between_points(store: Store, change: Transaction, *arguments: Any) -> Outcome:
     await breakpoints.reach(breakpoints.BEFORE_COMMIT, change.request)
+    for write in (write for write in change.writes if isinstance(write, Put) and write.table == REPLICAS.name):
+        world.offered_copies.update(copy.name for copy in msgspec.msgpack.decode(write.value, type=Replica).copies)
     outcome = await _commit(store, change, *arguments)
     tables = ", ".join(sorted({write.table for write in change.writes}))
     world.note(current_host().name, f"commit: {change.request} ({tables}): {type(outcome).__name__}")
