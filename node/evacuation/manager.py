@@ -385,9 +385,13 @@ class Evacuations:
                 return
             subject = "It" if len(ids) == 1 else f"The group of {groups.names(map(self._get, ids))}"
             failure = f"{subject} does not start on {self._name(target)}: {error}"
+            # A disk may have been added meanwhile, for a volume on `source`. That can be why the start has failed.
+            view = self._node.store.view()
+            lacking = (disk for id in ids for disk in disks.of_instance(view, self._get(id)) if not disk.volume)
+            planned = [*former_volumes, *(disk.namesakes[source] for disk in lacking if source in disk.namesakes)]
             try:
                 with cancellation.shielded():
-                    await self._relocate(job, ids, source, policy.MIGRATE, former_volumes, former_name)
+                    await self._relocate(job, ids, source, policy.MIGRATE, planned, former_name)
                 await self._start(job, ids)
             except (NodeError, DriverError) as second:
                 raise NodeError(f"{failure}. Returning it to {self._name(source)} failed too: {second}") from None
