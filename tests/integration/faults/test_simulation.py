@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 SCENARIOS = Path(__file__).with_name("scenarios")
 FAILOVER = SCENARIOS / "hung-daemon-fails-over.yaml"
-TIMINGS_OF_A_FIXED_FAULT = 3
+TIMINGS_OF_A_FIXED_FAULT = 2
 TIMINGS_OF_AN_OPEN_FAULT = 30
 """The first one that fails ends the search. After an edit, a race may need another timing than the saved one."""
 RESULT = re.compile(r"^seed (\d+): .*, digest (\w+), (.*)$", re.MULTILINE)

@@ -67,6 +67,9 @@ def delete_project(g: Generator) -> Operation:
         nonlocal is_set_up
         if not is_set_up:
             is_gone = path not in call(g.site.api, "GET", "/1.0/projects")
+            if not is_gone and "only in part" in str(operation.error):  # The manual says to repeat the command.
+                call(g.site.api, "DELETE", f"{path}?force=1")
+                return False
             if is_gone or sum(item.project == LIMITED for item in list_items(g.site.api)) == count:
                 g.site.set_up_project(LIMITED, g.model.limits)
                 is_set_up = True
@@ -81,7 +84,7 @@ def delete_project(g: Generator) -> Operation:
 
     running = [one for one in g.model.live("instance") if one.project == LIMITED and one.is_running]
     subsets = (chosen for size in range(1, len(running) + 1) for chosen in itertools.combinations(running, size))
-    return Operation(
+    operation = Operation(
         f"delete project {LIMITED} by force",
         run,
         [effect],
@@ -91,6 +94,7 @@ def delete_project(g: Generator) -> Operation:
         must_succeed=True,
         after=set_up_again,
     )
+    return operation
 
 
 WEIGHTS: dict[Builder, float] = {

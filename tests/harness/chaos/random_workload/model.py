@@ -366,8 +366,9 @@ class Model:
             item.member = member
 
     def missing_disks(self, instance: Item) -> list[str]:
-        """Return the disks of an instance whose volumes do not exist, as after the restore of a snapshot."""
-        return [device for device, disk in sorted(instance.disks.items()) if not self.resolve(instance, disk)]
+        """Return the disks of an instance that name no volume, as after the restore of a snapshot, or a block volume."""
+        volumes = ((device, self.resolve(instance, disk)) for device, disk in sorted(instance.disks.items()))
+        return [device for device, volume in volumes if volume is None or volume.flavor]
 
     def usage(self) -> Limits:
         """Return what counts towards the limits."""

@@ -200,6 +200,7 @@ def _volumes(api: Daemon) -> Iterable[Item]:
             volume.snapshots[snapshot] = Snapshot()
         else:
             volume.config = one["config"]
+            volume.flavor = "block" if one["content_type"] == "block" else ""
     return volumes.values()
 
 
