@@ -1,6 +1,5 @@
 """Create, rename, delete and restore snapshots of this member's instances, with crash recovery."""
 
-import time
 import uuid
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
@@ -175,17 +174,20 @@ class Snapshots:
             )
         await self._clear_intent(id)
 
-    async def delete(self, instance: str, name: str, requestor: str, reason: RecordedReason | None = None) -> None:
+    async def delete(
+        self, instance: str, name: str, requestor: str, reason: RecordedReason | None = None, *, due_by: float = 0.0
+    ) -> None:
         """Delete a snapshot.
 
         Args:
-            reason: Why, unless `requestor` has asked for the deletion. With `Expired`, the snapshot must be due.
+            reason: Why, unless `requestor` has asked for the deletion.
+            due_by: With the reason `Expired`, the Unix time by which the snapshot must have expired.
         """
         is_expiry = isinstance(reason, Expired)
 
         def mark_deleting(tx: Tx, id: str) -> None:
             # Checked in the transaction: another member may have postponed the expiry.
-            if is_expiry and not 0 < snapshot_db.get(tx, instance, id).expires_at <= time.time():
+            if is_expiry and not 0 < snapshot_db.get(tx, instance, id).expires_at <= due_by:
                 raise Superseded(f'Snapshot "{name}" was not deleted: its expiry date has changed')
             snapshot_db.mark_deleting(tx, instance, id, reason or Requested(requestor))
 

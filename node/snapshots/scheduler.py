@@ -132,7 +132,8 @@ class Scheduler:
             if 0 < snapshot.expires_at <= time.time():
                 await self._until_idle(id)
                 async with self.jobs.turn(expand(self._node.store.view(), id).project):
-                    await self._snapshots.delete(id, snapshot.name, self._requestor, Expired("its expiry date"))
+                    reason = Expired("its expiry date")
+                    await self._snapshots.delete(id, snapshot.name, self._requestor, reason, due_by=time.time())
 
     async def _expire_backups(self, id: str) -> None:
         for backup_id, backup in backup_db.instances.list_backups(self._node.store.view(), id):
