@@ -193,6 +193,20 @@ def read_only_pool(member: Daemon, *, is_readable: bool) -> Iterator[None]:
         within(30, "the kernel has released the pool", lambda: not in_kernel.exists())
 
 
+def test_data_in_the_way_on_the_standby_ends_the_protection(cluster: Cluster, service: Service) -> None:
+    orphan = cluster[2].mounted / f"storage-pools/default/custom/{PROJECT}_data"
+    orphan.mkdir(parents=True)
+    try:
+        service.command("replicate")
+        service.wait_for_status(
+            "Unprotected", f"its standby m2 has other data in the place of default/custom/{PROJECT}_data"
+        )
+    finally:
+        orphan.rmdir()
+    service.command("replicate")
+    service.wait_for_status("Protected", "")
+
+
 @pytest.mark.release
 def test_leader_with_a_full_disk_keeps_its_container_or_gives_it_up_with_all_rows(
     cluster: Cluster, service: Service

@@ -59,6 +59,9 @@ def test_container_is_evacuated_and_fails_over(members: Cluster) -> None:
     api.patch(C1, {"config": config, "devices": api.get(C1)["devices"] | {"data": disk}})
     failover.wait_protected(api, "c1")
     for target, standby in ("m2", "m1"), ("m1", "m2"):  # The failover below then uses a reversed replica.
+        if standby == "m2":  # A backup tool's hold must not keep the old volume in the way of that failover.
+            run("zfs", "snapshot", f"{PREFIX}m2/custom/default_data@backup")
+            run("zfs", "hold", "backup", f"{PREFIX}m2/custom/default_data@backup")
         api.call("POST", f"{C1}?target={target}", {"migration": True}, timeout=300)
         assert failover.wait_protected(api, "c1")["standby"] == standby
     write(api, "replicated")
