@@ -366,7 +366,7 @@ class Model:
             item.member = member
 
     def missing_disks(self, instance: Item) -> list[str]:
-        """Return the disks of an instance that name no volume, as after the restore of a snapshot, or a block volume."""
+        """Return the disks of an instance that name a block volume or none, as after the restore of a snapshot."""
         volumes = ((device, self.resolve(instance, disk)) for device, disk in sorted(instance.disks.items()))
         return [device for device, volume in volumes if volume is None or volume.flavor]
 

@@ -30,6 +30,7 @@ from tests.harness.chaos.random_workload.model import (
     PROFILE,
     PROJECTS,
     SCHEDULED,
+    Item,
     Limits,
     Model,
     difference,
@@ -46,7 +47,7 @@ from tests.harness.chaos.random_workload.observer import (
 )
 from tests.harness.chaos.random_workload.operation import Disturbance, Operation, applied, outcomes
 from tests.harness.chaos.random_workload.site import Site, call, until, url
-from tests.harness.daemons import ApiError
+from tests.harness.daemons import ApiError, Daemon
 from tests.harness.offsite import BACKUPS
 
 WEIGHTS = {
@@ -144,6 +145,15 @@ class Report:
             f"seed {self.seed}: {self.operations} operations ({rate:.0f} per minute, {self.failed.total()} failed), "
             f"{counts}{len(self.faults)} faults"
         )
+
+
+def _touch(api: Daemon, item: Item) -> None:
+    """Send an empty change, which fails while an instance or volume is busy."""
+    try:
+        call(api, "PATCH", url(item), {})
+    except ApiError as error:
+        if "Idmaps of container" not in str(error):  # A profile has given it a volume that serves another ID map.
+            raise
 
 
 class Workload(ABC):
@@ -341,7 +351,7 @@ class Workload(ABC):
                 listed = Model([] if obstacles else list_items(api))
                 for item in listed.items:
                     if not item.is_trashed and not listed.missing_disks(item):
-                        call(api, "PATCH", url(item), {})
+                        _touch(api, item)
             except ApiError as error:
                 obstacles.append(error)
             return not obstacles
