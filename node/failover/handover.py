@@ -31,6 +31,7 @@ from lxdnode.node.records.failover import HANDOVERS, Handover, handed_over_with,
 from lxdnode.node.records.instances import INSTANCES, Expanded, check_created, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
+from lxdnode.node.storage.retirement import volume_ref
 
 logger = structlog.get_logger(__name__)
 _RELEASE = JobKind("release", INSTANCES.name)
@@ -278,7 +279,7 @@ class Releases:
         """Make a group's data available to the target. Return the `taken_at` of its replicas, or 0 if it needs none."""
         view = self._node.store.view()
         group = self._pending(id, handover)
-        for volume in (replica_db.volume_ref(view, id) for id in replica_db.volume_ids(view, group)):
+        for volume in (volume_ref(view, id) for id in replica_db.volume_ids(view, group)):
             driver = self._storage.driver(volume.pool)
             if driver.is_shared and await trio.Path(path := driver.path(volume.on_host)).exists():
                 await fsutil.sync(path)

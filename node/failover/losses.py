@@ -1,14 +1,14 @@
 """Describe the data that the removal of a member gives up."""
 
 from lxdnode.drivers.storage import registry
-from lxdnode.node.failover import copies, freshness, replica_db
+from lxdnode.node.failover import copies, freshness
 from lxdnode.node.failover.inventory import copies_of
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.machinery.timeutil import to_datetime
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.members import Members
 from lxdnode.node.records.failover import MOVE_COPIES, REPLICAS
-from lxdnode.node.storage.retirement import original_of
+from lxdnode.node.storage.retirement import original_of, volume_ref
 from lxdnode.node.store.tables import View
 
 _NOUNS = {"replica": "a replica", "diverged": "diverged data", "move": "a copy from a move"}
@@ -16,7 +16,7 @@ _NOUNS = {"replica": "a replica", "diverged": "diverged data", "move": "a copy f
 
 def of_volume(view: View, id: str, member: int, members: Members) -> str:
     """Say what is left of a member's instance or custom volume, given by ID, without that member."""
-    if registry.find(failover_policy.pool_driver(view, replica_db.volume_ref(view, id).pool)).is_shared:
+    if registry.find(failover_policy.pool_driver(view, volume_ref(view, id).pool)).is_shared:
         return "its data stays in the shared pool"
     newest = next((copy for copy in copies_of(view, id) if copy.member != member), None)
     if newest is None:

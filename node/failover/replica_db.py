@@ -27,9 +27,9 @@ from lxdnode.node.records.failover import (
 )
 from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, Expanded, expand
 from lxdnode.node.records.members import Member
-from lxdnode.node.records.storage import VOLUME_SNAPSHOTS, to_driver_volume
+from lxdnode.node.records.storage import VOLUME_SNAPSHOTS
 from lxdnode.node.storage import disks, volumes_db
-from lxdnode.node.storage.retirement import original_of
+from lxdnode.node.storage.retirement import original_of, volume_ref
 from lxdnode.node.store.tables import Tx, View
 
 _FILE_KEYS = ("volatile.last_state.idmap", "volatile.apply_template")
@@ -47,14 +47,6 @@ def volume_ids(view: View, instances: Iterable[Expanded]) -> list[str]:
 def replicated_ids(view: View, instances: Iterable[Expanded]) -> list[str]:
     """Return those of `volume_ids` that are not on shared storage."""
     return [id for id in volume_ids(view, instances) if failover_policy.is_replicated(view, volume_ref(view, id).pool)]
-
-
-def volume_ref(view: View, id: str) -> VolumeRef:
-    """Return the present pool and name of a volume, or raise NotFound."""
-    if instance := view.get(INSTANCES, id):
-        return VolumeRef(id, instance.pool, Kind.CONTAINER, instance.qualified_name)
-    pool, record = volumes_db.locate(view, id)
-    return VolumeRef(id, pool, Kind.CUSTOM, to_driver_volume(record).name)
 
 
 def parts_of(view: View, id: str, *, incomplete: bool = False) -> list[VolumeRef]:

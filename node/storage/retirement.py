@@ -14,8 +14,8 @@ from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.http.connection import ConnectionBroken
 from lxdnode.node.members.db import name_of
 from lxdnode.node.records.failover import VolumeRef, takeover_of
-from lxdnode.node.records.instances import INSTANCES
-from lxdnode.node.records.storage import to_driver_volume
+from lxdnode.node.records.instances import INSTANCES, Instance
+from lxdnode.node.records.storage import Volume, to_driver_volume
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.deletions import Retired
@@ -36,15 +36,24 @@ class Original(NamedTuple):
     volume: VolumeRef
 
 
+def volume_ref(view: View, id: str) -> VolumeRef:
+    """Return the present pool and name of the root volume or custom volume with an ID, or raise NotFound."""
+    return _locate(view, id)[0]
+
+
+def _locate(view: View, id: str) -> tuple[VolumeRef, Instance | Volume]:
+    if instance := view.get(INSTANCES, id):
+        return VolumeRef(id, instance.pool, Kind.CONTAINER, instance.qualified_name), instance
+    pool, record = volumes_db.locate(view, id)
+    return VolumeRef(id, pool, Kind.CUSTOM, to_driver_volume(record).name), record
+
+
 def original_of(view: View, id: str) -> Original | None:
     """Return the original of the instance or custom volume with an ID, or None if it is gone or being deleted."""
-    if instance := view.get(INSTANCES, id):
-        root = VolumeRef(id, instance.pool, Kind.CONTAINER, instance.qualified_name)
-        return None if instance.phase == "deleting" else Original(instance.member, root)
     with suppress(NotFound):
-        pool, record = volumes_db.locate(view, id)
+        volume, record = _locate(view, id)
         if record.phase != "deleting":
-            return Original(record.member, VolumeRef(id, pool, Kind.CUSTOM, to_driver_volume(record).name))
+            return Original(record.member, volume)
     return None
 
 

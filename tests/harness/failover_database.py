@@ -17,6 +17,7 @@ from lxdnode.node.records.members import CLUSTERS, MEMBERS, Cluster, Member
 from lxdnode.node.records.settings import CLUSTER, CLUSTER_EXTRA, SETTINGS, Setting
 from lxdnode.node.records.storage import KIND, POOLS, VOLUMES, Pool, Volume
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
+from lxdnode.node.storage.retirement import volume_ref
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.fsm.state import State, apply
 
@@ -60,7 +61,7 @@ class Database:
     def replicate(self, names: str, member: int, taken_at: float = 1) -> None:
         """Give a member replicas of the volumes of some instances. Each copy is named after its volume."""
         for id in replica_db.replicated_ids(self.view, map(self.__getitem__, names)):
-            replica = Replica((Copy(replica_db.volume_ref(self.view, id), id),), taken_at)
+            replica = Replica((Copy(volume_ref(self.view, id), id),), taken_at)
             self.commit(partial(Tx.put, table=REPLICAS, id=str(member), record=replica, group=id))
 
     def expire(self, member: int, targets: dict[str, int]) -> None:
