@@ -377,7 +377,9 @@ class Evacuations:
             self._unstarted.update(ids)
             for id in ids:
                 self.finish_move(id)
-            raise Unavailable(f"{error}. The instance has moved, and starts when its member is back") from None
+            raise Unavailable(
+                f"{error}. The instance has moved, and starts when it fails over or its member is back"
+            ) from None
         except (NodeError, DriverError) as error:
             await self._node.store.confirm()
             if self._get(ids[0]).record.member != target:  # Another request has moved it on, and that must stand.

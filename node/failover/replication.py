@@ -19,7 +19,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.storage import registry, rsync
-from lxdnode.drivers.storage.base import BACKUP_YAML, Kind
+from lxdnode.drivers.storage.base import BACKUP_YAML, Kind, Volume
 from lxdnode.drivers.storage.replicas import Captured, Replicas
 from lxdnode.node.errors import Invalid, NodeError, Unavailable
 from lxdnode.node.failover import freshness, replica_db, status
@@ -132,13 +132,15 @@ def all_replicas(storage: Storage) -> list[Replicas]:
     return [replicas for driver in storage.mounted_drivers() if (replicas := registry.replicas_of(driver))]
 
 
-async def prune_all(storage: Storage, set_name: str, reason: deletions.Reason, kept: Collection[str] = ()) -> None:
-    """Delete the copies of a set in all pools, except those whose names are in `kept`."""
+async def prune_all(
+    storage: Storage, set_name: str, reason: deletions.Reason, kept: Collection[str] = (), volume: Volume | None = None
+) -> None:
+    """Delete the copies of a set in all pools, except those whose names are in `kept`. `volume` is for the log."""
     for driver in storage.mounted_drivers():
         if replicas := registry.replicas_of(driver):
             async with storage.mount_lock(driver.pool):  # The pool may be deleted right after its last instance.
                 if driver.is_mounted:
-                    await deletions.prune_replicas(replicas, set_name, kept, reason)
+                    await deletions.prune_replicas(replicas, set_name, kept, reason, volume)
 
 
 async def prune_set(

@@ -9,9 +9,13 @@ from pathlib import Path
 
 import msgspec
 import structlog
+import trio
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Kind, Volume
+from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
+from lxdnode.drivers.storage.keys import IDMAP_KEYS
 from lxdnode.node.errors import NodeError, PreconditionFailed, Unavailable
 from lxdnode.node.failover import db, replica_db
 from lxdnode.node.failover.replication import PATH, SENT, ReplicaRequest, pools_of, prune_all, prune_set, replicas_in
@@ -21,8 +25,9 @@ from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.members.db import name_of
 from lxdnode.node.records.failover import REPLICAS, Copy, Replica, VolumeRef, has_diverged, set_replica
 from lxdnode.node.records.instances import Expanded, expand
+from lxdnode.node.records.storage import POOLS
 from lxdnode.node.state import Node
-from lxdnode.node.storage import deletions
+from lxdnode.node.storage import deletions, recovery_files
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.retirement import original_of
 from lxdnode.node.store.tables import Tx
@@ -202,7 +207,9 @@ class Standby:
         async with self.locked([id]):
             replica = self.record(id)
             if replica and replica_db.is_obsolete(node.store.view(), id, node.member):
-                await prune_all(self._storage, RECEIVED + id, await self._reason_to_delete(id, replica))
+                reason = await self._reason_to_delete(id, replica)
+                volume = replica.copies[-1].volume.on_host if replica.copies else None
+                await prune_all(self._storage, RECEIVED + id, reason, volume=volume)
                 await self._transact(delete)
 
     async def _reason_to_delete(self, id: str, replica: Replica) -> deletions.Reason:
@@ -253,15 +260,35 @@ class Standby:
                 copies += [(id, copy) for copy in replica.copies if copy.name in present]
             is_taken = await self._find_taken(copy.volume for _id, copy in copies) is not None
             for id, copy in copies:
-                volume = copy.volume.on_host
-                if is_taken:
-                    suffix = db.diverged_suffix(lost[id].taken_at)
-                    volume = Volume(volume.kind, db.diverged_name(volume.kind, volume.name, id, suffix))
+                suffix = db.diverged_suffix(lost[id].taken_at) if is_taken else ""
+                name = db.diverged_name(copy.volume.kind, copy.volume.name, id, suffix) if suffix else copy.volume.name
+                volume = Volume(copy.volume.kind, name)
                 if not await self._storage.driver(copy.volume.pool).has_volume(volume):
                     await replicas_in(self._storage, copy.volume.pool).promote(RECEIVED + id, copy.name, volume)
+                await self._describe(copy, volume, lost[id], suffix)
                 if volume.kind in (Kind.CONTAINER, Kind.CUSTOM):
                     logger.warning("keeping the replica of a lost volume (see lxd-node adopt)", volume=volume.name)
             await self._transact(empty)
+
+    async def _describe(self, copy: Copy, orphan: Volume, replica: Replica, suffix: str) -> None:
+        """Store the description from which a custom volume or its snapshot is adopted. An instance has its own."""
+        record = replica.lost_volume
+        snapshot = replica.lost_snapshots.get(copy.volume.id)
+        if record is None or (orphan.kind.is_snapshot and snapshot is None):
+            return
+        config = {key: value for key, value in record.config.items() if key not in IDMAP_KEYS} | copy.state
+        record = msgspec.structs.replace(record, name=record.name + suffix, config=config)
+        pool = self._node.store.view().get_by_name(POOLS, copy.volume.pool)[1]
+        driver = self._storage.driver(pool.name)
+        if isinstance(driver, RecoverableDriver):
+            text = recovery_files.encode_description(pool, record, snapshot, driver.can_store)
+            if driver.can_store(text):
+                await driver.describe(orphan, text)
+            return
+        text = recovery_files.encode_description(pool, record, snapshot)
+        async with self._storage.mount_lock(pool.name):
+            await trio.to_thread.run_sync(recovery_files.write_description, driver.mount_point, orphan.name, text)
+        await fsutil.sync(driver.mount_point)
 
     async def _transact(self, func: Callable[[Tx], None]) -> None:
         await self._node.store.transact(func, requestor=REPLICATION, request="update a replica")

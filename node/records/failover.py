@@ -7,7 +7,7 @@ import msgspec
 
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
-from lxdnode.node.records.storage import Volume
+from lxdnode.node.records.storage import Volume, VolumeSnapshot
 from lxdnode.node.store.tables import Record, Table, Tx, View
 
 FAILING_OVER = "failover"
@@ -153,6 +153,8 @@ class Replica(Record, frozen=True):
         obstacle: What its member has found on its host that would prevent a takeover, or "". It completes a sentence
             that begins with the member's name.
         successor: The new ID of a volume that has moved to another pool, project or member, or "".
+        lost_volume: The last record of a custom volume that was dropped with its member. It describes the orphaned
+            volume that the replica becomes. So do `lost_snapshots`, by ID.
     """
 
     copies: tuple[Copy, ...] = ()
@@ -161,6 +163,8 @@ class Replica(Record, frozen=True):
     is_outdated: bool = False
     obstacle: str = ""
     successor: str = ""
+    lost_volume: Volume | None = None
+    lost_snapshots: dict[str, VolumeSnapshot] = {}
 
     @property
     def serves_failover(self) -> bool:

@@ -73,10 +73,12 @@ async def delete_volumes(driver: Driver, volumes: Sequence[Volume], reason: Reas
     await driver.delete_volumes(volumes)
 
 
-async def prune_replicas(replicas: Replicas, set_name: str, kept: Collection[str], reason: Reason) -> None:
-    """Delete the read-only copies of a set, except those whose names are in `kept`."""
+async def prune_replicas(
+    replicas: Replicas, set_name: str, kept: Collection[str], reason: Reason, volume: Volume | None = None
+) -> None:
+    """Delete the read-only copies of a set, except those whose names are in `kept`. The log names their `volume`."""
     if not isinstance(reason, Scratch | Replaced) and set_name in await replicas.sets():
-        _log(reason, "a replica", set=set_name)
+        _log(reason, "a replica", set=set_name, volume=str(volume or "unknown"))
     await replicas.prune(set_name, kept)
 
 

@@ -19,7 +19,7 @@ from lxdnode.node.members.db import check_not_witness
 from lxdnode.node.projects import trash
 from lxdnode.node.records import phases
 from lxdnode.node.records.deletions import Moved, RecordedReason
-from lxdnode.node.records.failover import REPLICAS, discard_copies, replicas_of, takeover_of
+from lxdnode.node.records.failover import REPLICAS, discard_copies, replicas_of, set_replica, takeover_of
 from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, STOPPED, Instance, expand
 from lxdnode.node.records.instances import KIND as CONTAINER
 from lxdnode.node.records.profiles import PROFILES, Profile
@@ -477,10 +477,14 @@ def _has_successor(view: View, id: str, successor: str) -> bool:
 def delete_records(tx: Tx, pool_id: str, id: str) -> None:
     """Delete the records of a volume, its snapshots and its backups, if they exist, after its data was removed.
 
-    The snapshot records of a volume that goes to the trash are kept.
+    The snapshot records of a volume that goes to the trash are kept. If a complete volume is dropped with its member,
+    its replicas keep the records.
     """
     volume = tx.get(VOLUMES, id, pool_id)
     if volume is not None:
+        for member, replica in replicas_of(tx, id).items() if volume.phase == "created" else ():
+            snapshots = dict(tx.peek.all(VOLUME_SNAPSHOTS, id))
+            set_replica(tx, id, member, replica, lost_volume=volume, lost_snapshots=snapshots)
         name_reservations.release(tx, pool_id, id)
         tx.release_name(name_index(pool_id, volume), volume.name, volume.project)
         tx.delete(VOLUMES, id, pool_id)

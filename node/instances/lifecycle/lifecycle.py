@@ -18,14 +18,14 @@ from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.drivers.instance_exit import Exit
 from lxdnode.drivers.instance_type import CONTAINER, lxd_message
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.node.errors import NodeError, error_message, has_moved, instance_busy
+from lxdnode.node.errors import NodeError, Unavailable, error_message, has_moved, instance_busy
 from lxdnode.node.images.images import Images
 from lxdnode.node.instances import db
 from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.config import unsupported_keys, vm_disks
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.run_state import Event
-from lxdnode.node.instances.failover_policy import pools_of, should_run
+from lxdnode.node.instances.failover_policy import is_protected, pools_of, should_run
 from lxdnode.node.instances.failures import failure_of, is_looping
 from lxdnode.node.instances.fencing.lease import LeaseHolder, NoLease
 from lxdnode.node.instances.intents import wait_for_recovery
@@ -336,6 +336,12 @@ class Lifecycle:
                 raise has_moved("Instance", record.name)
             self.check_not_failing_over(id)
 
+    def _check_not_leaving(self, id: str) -> None:
+        """Raise Unavailable if this host has stopped an instance for its own shutdown, and may still hand it over."""
+        view = self._node.store.view()
+        if self._node.shutdown.is_set() and is_protected(view, id) and _is_due_to_run(expand(view, id)):
+            raise Unavailable("The instance's host is shutting down. Repeat the command when the instance runs again")
+
     async def _stop(self, id: str, timeout: int, force: bool, stateful: bool) -> None:
         if force and await self._abort_start(id):
             await self._stop_after_holder(id)
@@ -347,6 +353,9 @@ class Lifecycle:
         if force and id in self._exited:
             await self._stop_reboot_loop(id)
             return
+        if self.runner.live(id) is None:  # "Already stopped" would be misleading if it is about to run elsewhere.
+            self._check_stop_holds(id)
+            self._check_not_leaving(id)
         live = self._require_running(id, "The instance is already stopped")
         if stateful:
             self.runner.require_checkpoints(live.type, "Unable to checkpoint the container.")

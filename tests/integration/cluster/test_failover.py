@@ -696,12 +696,14 @@ def test_without_quorum_only_protected_containers_stop(cluster: Cluster, web: Da
     assert failover.wait_running(web, NAME) == "m1"
 
 
-@pytest.mark.release
 @pytest.mark.own_cluster
 def test_replica_of_a_forcibly_removed_member_can_be_adopted(cluster: Cluster, web: Daemon) -> None:
     """The two members that remain are too few for the profile's key."""
     web.patch("/1.0/profiles/default", {"config": {"cluster.failover": "true"}})
     web.lxc("config", "unset", NAME, "cluster.failover")
+    web.lxc("storage", "volume", "create", "default", "kept", "--target=m1", "size=64MiB", "user.note=kept")
+    web.lxc("storage", "volume", "attach", "default", "kept", NAME, "/kept")
+    web.lxc("storage", "volume", "snapshot", "default", "kept", "monday")
     write(web, "/root/note", "replicated")
     replicate(web)
     config = {"cluster.failover": "true", "cluster.failover.standby": "m2"}
@@ -712,7 +714,16 @@ def test_replica_of_a_forcibly_removed_member_can_be_adopted(cluster: Cluster, w
     within(30, "m1 is removed", lambda: web.delete("/1.0/cluster/members/m1?force=1") or True)
     del cluster.members[0]
     standby = cluster.members[0]
-    within(30, "adoption", lambda: standby.command("adopt", "--yes", NAME))
+
+    def volume_and_snapshot() -> list[str]:
+        found = [item for item in standby.get("/internal/unknown") if "/custom" in item["name"]]
+        return [item["name"] for item in found] if "kept/monday" in str(found) and len(found) == 2 else []
+
+    names = within(30, "the volume and its snapshot are orphans", volume_and_snapshot)
+    within(30, "adoption", lambda: standby.command("adopt", "--yes", NAME, *names))
+    volume = "/1.0/storage-pools/default/volumes/custom/kept"
+    assert {"size": "64MiB", "user.note": "kept"}.items() <= standby.get(volume)["config"].items()
+    assert standby.get(f"{volume}/snapshots/monday")
     assert read(standby, "/root/note") == "replicated"
     within(30, "a replica whose name is taken is kept", lambda: list(containers.glob("blocked-div*")))
     failover.forget_orphans(standby)

@@ -77,3 +77,12 @@ async def test_stop_fails_if_the_target_of_a_handover_would_not_learn_of_it(nurs
     host.live.running.kill.side_effect = host.exit
     with pytest.raises(NodeError, match='busy running a "failover"'):
         await host.stop()
+
+
+async def test_stop_between_the_release_and_the_takeover_is_refused_as_busy(nursery: trio.Nursery) -> None:
+    """A client takes "already stopped" for a success, but the new member is about to start the instance."""
+    host = Host(nursery)
+    host.exit()
+    host.lease.is_handing_over = lambda _id: True
+    with pytest.raises(NodeError, match="busy"):
+        await host.stop()
