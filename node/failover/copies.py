@@ -319,8 +319,12 @@ def record_kept(
         tx.put(DIVERGED, key, kept, str(member))
     for id, replica in replicas.items():
         if tx.get(REPLICAS, str(member), id) is None:
-            is_wanted = replica_db.is_wanted_as_standby(tx.peek, id, member)
-            set_replica(tx, id, member, replica, state=replica.state if is_wanted else "spare")
+            if id not in record.common:  # See `discard_copies`.
+                set_replica(tx, id, member, Replica(state="spare"))
+            elif replica_db.is_wanted_as_standby(tx.peek, id, member):
+                set_replica(tx, id, member, replica)
+            else:
+                set_replica(tx, id, member, replica, state="spare")
 
 
 def claim(tx: Tx, project: str, name: str) -> Entry:

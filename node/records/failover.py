@@ -349,6 +349,13 @@ def discard_copies(tx: Tx, id: str, successor: str = "") -> None:
             set_replica(tx, id, member, replica, state="retired", successor=successor)
     for key, copy in list(tx.all(MOVE_COPIES, id)) if not successor else ():
         tx.put(MOVE_COPIES, key, msgspec.structs.replace(copy, is_discarded=True), id)
+    # A member that is setting its old data aside must not record a replica afterwards, which would become an orphan.
+    for group in tx.state.groups(DIVERGENCES.name):
+        for key in [key for key, left in tx.peek.all(DIVERGENCES, group) if id in left.common]:
+            left = tx.get(DIVERGENCES, key, group)
+            assert left is not None
+            common = {other: replica for other, replica in left.common.items() if other != id}
+            tx.put(DIVERGENCES, key, msgspec.structs.replace(left, common=common), group)
 
 
 def by_volume(volumes: Iterable[VolumeRef]) -> dict[str, list[VolumeRef]]:

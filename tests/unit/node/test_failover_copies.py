@@ -42,7 +42,7 @@ from lxdnode.node.records.settings import CLUSTER, CLUSTER_EXTRA, SETTINGS, Sett
 from lxdnode.node.records.storage import KIND, POOLS, Pool
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
 from lxdnode.node.snapshots.manager import Snapshots
-from lxdnode.node.storage.deletions import Expired
+from lxdnode.node.storage.deletions import Expired, Requested
 from lxdnode.node.storage.retirement import Retirement
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.fsm.state import State, apply
@@ -211,6 +211,18 @@ async def test_files_of_an_interrupted_operation_are_not_sent_after_its_intent_i
     assert not node.local_state.names(intents.REFRESHES)
     with pytest.raises(NodeError, match="unknown state"):
         old_member.check_settled("one", ROOT)
+
+
+async def test_instance_that_is_deleted_while_its_old_data_is_set_aside_leaves_no_replica(
+    cluster: Database, first: ReturningMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def delete_instance(*_arguments: object) -> None:
+        cluster.commit(lambda tx: instance_db.mark_deleting(tx, "one", Requested()))
+
+    cluster.fail_over(2)
+    monkeypatch.setattr(diverged, "keep_as_replica", delete_instance)
+    await first.set_aside()
+    assert cluster.view.get(REPLICAS, "1", "one") == Replica(state="spare")
 
 
 async def test_volume_that_is_gone_does_not_prove_that_nothing_was_lost(
