@@ -3,6 +3,7 @@
 from enum import Enum, auto
 
 from lxdnode.node.instances.intents import MoveIntent
+from lxdnode.node.records.failover import FAILING_OVER
 from lxdnode.node.records.instances import Instance
 
 
@@ -67,6 +68,8 @@ class Ending(Enum):
     KEEP_NEW_POOL = auto()
     """It deletes the copy in the old pool."""
     KEEP_BOTH_POOLS = auto()
+    FORGET = auto()
+    """It does nothing, because the instance has come back by a failover since."""
 
 
 def what_ends_move(intent: MoveIntent, instance: Instance | None, *, is_here: bool) -> tuple[Ending, str]:
@@ -80,6 +83,8 @@ def what_ends_move(intent: MoveIntent, instance: Instance | None, *, is_here: bo
         if intent.side == "pool":
             return Ending.KEEP_BOTH_POOLS, "the instance has no record, so either copy could be the valid one"
         return Ending.REMOVE, "the instance no longer exists"
+    if is_here and instance.operation == FAILING_OVER and intent.side != "receive":
+        return Ending.FORGET, "the instance is failing over to this member"
     if intent.side == "pool":
         if instance.pool == intent.pool:
             return Ending.KEEP_OLD_POOL, "the move was rolled back"

@@ -19,7 +19,7 @@ from lxdnode.node.machinery.work_queue import JobKind
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.moves.decisions import Ending, what_ends_move
 from lxdnode.node.moves.replicator import Replicator
-from lxdnode.node.records.failover import MOVE_COPIES, REPLICAS, VolumeRef, by_volume, has_diverged
+from lxdnode.node.records.failover import FAILING_OVER, MOVE_COPIES, REPLICAS, VolumeRef, by_volume, has_diverged
 from lxdnode.node.records.instances import INSTANCES, Instance
 from lxdnode.node.records.storage import POOLS, VOLUMES, to_driver_volume
 from lxdnode.node.state import Node
@@ -131,10 +131,12 @@ class MoveRecovery:
 
     async def _decide(self, id: str, intent: MoveIntent) -> tuple[Ending, str]:
         """Roll a move back if that is up to this member, and return the result of `what_ends_move`."""
+        instance = self._node.store.view().get(INSTANCES, id)
+        if instance and (instance.member, instance.operation) == (self._node.member, FAILING_OVER):
+            return what_ends_move(intent, instance, is_here=True)  # Only the takeover may end that phase.
         if intent.side in ("send", "pool"):
             has_stayed = await self._roll_back(id)
             return what_ends_move(intent, self._node.store.view().get(INSTANCES, id), is_here=has_stayed)
-        instance = self._node.store.view().get(INSTANCES, id)
         if intent.side == "take" and instance is not None:  # Even if it is not moving: that may still commit.
             await self._roll_back(id, instance.member)
             instance = self._node.store.view().get(INSTANCES, id)

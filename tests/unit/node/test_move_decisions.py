@@ -42,6 +42,7 @@ MOVING_AGAIN = {"phase": "moving", "operation": "later"}
         ("send", {}, True, Ending.KEEP, "belongs to this member"),
         ("send", {}, False, Ending.REMOVE, "belongs to another member"),
         ("send", MOVING_AGAIN, False, Ending.REMOVE, "belongs to another member"),
+        ("send", {"phase": "moving", "operation": "failover"}, True, Ending.FORGET, "is failing over"),
         ("send", None, False, Ending.REMOVE, "no longer exists"),
         ("receive", {}, True, Ending.KEEP, "belongs to this member"),
         ("receive", {}, False, Ending.REMOVE, "belongs to another member"),
