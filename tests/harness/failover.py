@@ -59,15 +59,20 @@ def set_threshold(member: Daemon, seconds: int) -> bool:
 
 def shorten_lease(api: Daemon, member: Daemon) -> None:
     """Set the shortest threshold, and wait until a member's lease has it."""
-    set_threshold(api, THRESHOLD)
+    change_lease(api, member, THRESHOLD)
 
-    def is_short() -> bool:
+
+def change_lease(api: Daemon, member: Daemon, seconds: int) -> None:
+    """Set the threshold, and wait until a member's lease has it."""
+    set_threshold(api, seconds)
+
+    def is_changed() -> bool:
         entries = api.get("/internal/history?limit=20")["entries"]
         changes = (change for entry in entries for change in entry["changes"])
         leases = [change["after"] for change in changes if change["key"] == f"leases//{member.name[1:]}"]
-        return bool(leases) and leases[-1]["duration"] == THRESHOLD
+        return bool(leases) and leases[-1]["duration"] == seconds
 
-    within(30, "the lease is short", is_short)
+    within(30, f"the lease lasts {seconds} s", is_changed)
 
 
 def forget_orphans(member: Daemon) -> None:

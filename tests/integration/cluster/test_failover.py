@@ -339,7 +339,7 @@ def fail_over_with_diverged_data(cluster: Cluster, api: Daemon) -> None:
     shorten_lease(api, cluster[1])
     failover.power_off(cluster[1])
     assert failover.wait_running(api, NAME, not_on=cluster[1]) == "m2"
-    failover.set_threshold(api, PATIENT)
+    failover.change_lease(api, cluster[2], PATIENT)  # Otherwise `shorten_lease` could see the lease from before this.
 
 
 @pytest.mark.release
