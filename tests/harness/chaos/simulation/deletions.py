@@ -26,6 +26,8 @@ LAST_REPLICA = "deleted the last replica"
 """A protected volume is left only on its own member, so the next failure of that member would leave no copy."""
 _GRACE = 5.0
 """Seconds for which a copy still counts after its host has become unreachable. No member can know that at once."""
+_AFTER_CONFIRMATION = 0.5
+"""Seconds within which a deletion must follow the confirmation of the other copy, if that is lost meanwhile."""
 _MARKER = re.compile(r"m\d+")
 _REPLICA_DIRECTORY = "/.replica-"
 _RECEIVED_COPY = re.compile(r"/\.replica-received-[^/]+/(\w+)")
@@ -89,7 +91,18 @@ class DeletionWatch:
         """The markers that earlier steps have written."""
         self._owners: defaultdict[str, set[int]] = defaultdict(set)
         """The IDs of the items that have ever had each marker."""
+        self._confirmed: dict[str, tuple[Host, float]] = {}
+        """The host that has last confirmed a volume with each marker, and when."""
         world.deleting = self._deleting
+        world.confirming = self._confirming
+
+    def _confirming(self, path: Path) -> None:
+        self._confirmed |= dict.fromkeys(_markers_below(path), (current_host(), world.now))
+
+    def _was_lost_after_confirming(self, marker: str) -> bool:
+        """Return whether a marker's host has failed just after it had confirmed it. No member can know that yet."""
+        host, at = self._confirmed.get(marker, (None, 0.0))
+        return host is not None and not host.is_on and world.now - at < _AFTER_CONFIRMATION
 
     def expect(self, before: Model, after: Sequence[Model]) -> None:
         """Decide which markers must survive a step, given the models that the step's answers allow.
@@ -145,6 +158,8 @@ class DeletionWatch:
         kinds: dict[str, set[str]] = {}
         for marker in gone:
             holders = [host for host, markers in elsewhere.items() if marker in markers]
+            if not holders and self._was_lost_after_confirming(marker):
+                continue
             if not holders:
                 kinds.setdefault(LAST_COPY, set()).add(marker)
             elif not any(map(_is_reachable, holders)):

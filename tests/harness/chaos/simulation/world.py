@@ -42,6 +42,7 @@ class World:
         journal: What has happened, as (time, member, text).
         violations: The kind and the details of each fault that a fake has noticed.
         deleting: Returns the context in which a fake deletes a path for the product.
+        confirming: Is called with the path of each original that a member confirms for another's deletion.
         offered_copies: The names of the copies that any transaction has tried to record as parts of a replica.
     """
 
@@ -53,6 +54,7 @@ class World:
         self.journal: list[tuple[float, str, str]] = []
         self.violations: list[tuple[str, str]] = []
         self.deleting: Callable[[Path], AbstractContextManager[object]] = nullcontext
+        self.confirming: Callable[[Path], None] = lambda _path: None
         self.offered_copies: set[str] = set()
         self._events: list[tuple[float, int, Callable[[], object]]] = []
         self._numbers = itertools.count()

@@ -6,7 +6,7 @@ import os
 import signal
 import sys
 import traceback
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from typing import Any, NoReturn
 
 import msgspec
@@ -24,8 +24,9 @@ from lxdnode.node.diagnostics import checks
 from lxdnode.node.machinery import garbage_collector
 from lxdnode.node.members import members
 from lxdnode.node.networks.repairs import NetworkRepairer
-from lxdnode.node.records.failover import REPLICAS, Replica
+from lxdnode.node.records.failover import REPLICAS, Replica, VolumeRef
 from lxdnode.node.state import Node
+from lxdnode.node.storage.retirement import Retirement
 from lxdnode.node.store.store import Store
 from lxdnode.node.tls import keypair
 from lxdnode.raft.fsm.transaction import Outcome, Put, Transaction
@@ -38,6 +39,7 @@ _HOST_CHECKS = (*checks._FOR_CONTAINERS, "applications", "oci-images", "virtual-
 """The checks of `doctor` that look at the real machine."""
 _open_store = Store.__init__
 _commit = Store._commit
+_confirm = Retirement.confirm
 
 
 def _log(_logger: object, level: str, record: structlog.typing.EventDict) -> NoReturn:
@@ -65,6 +67,12 @@ async def _commit_between_points(store: Store, change: Transaction, *arguments: 
     is_passing = any(rules.is_in_passing_phase(store.view(), one.table, one.group, one.name) for one in change.writes)
     await breakpoints.reach(breakpoints.IN_PASSING_PHASE if is_passing else breakpoints.AFTER_COMMIT, change.request)
     return outcome
+
+
+async def _confirm_and_tell(retirement: Retirement, volumes: Collection[VolumeRef]) -> None:
+    await _confirm(retirement, volumes)
+    for volume in volumes:
+        world.confirming(retirement._pools.driver(volume.pool).path(volume.on_host))
 
 
 async def _on_signal(node: Node, end: Callable[[], None], task_status: trio.TaskStatus[None]) -> None:
@@ -103,6 +111,7 @@ def install(patches: Patches) -> None:
     structlog.configure(processors=[_log], wrapper_class=logger, cache_logger_on_first_use=True)
     patches.set(Store, "__init__", _open_and_register_store)
     patches.set(Store, "_commit", _commit_between_points)
+    patches.set(Retirement, "confirm", _confirm_and_tell)
     patches.replace(daemon._on_signal, _on_signal)
     patches.replace(keypair.generate, _generate_keypair)
     for function in (daemon._use_private_tmpdir, command.kill_orphans, garbage_collector.freeze_startup_objects):
