@@ -57,7 +57,7 @@ _FIRST_RETRY = 1.0
 _REPLICATE = JobKind("replicate", INSTANCES.name)
 _TAKE_OVER = JobKind("take over", INSTANCES.name)
 _START = JobKind("start", INSTANCES.name)
-_DELETE_REPLICA = JobKind("delete the replica of", INSTANCES.name, first_retry=5.0)
+_DELETE_REPLICA = JobKind("delete the replica of", INSTANCES.name)
 _EXPIRE_REPLICA = JobKind("expire the cached replica of", INSTANCES.name)
 _DELETE_PARENTS = JobKind("delete the parent copies of", INSTANCES.name)
 _SET_ASIDE = JobKind("set aside diverged data", DIVERGENCES.name)

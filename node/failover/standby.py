@@ -199,6 +199,9 @@ class Standby:
             if (replica := tx.get(REPLICAS, str(node.member), id)) and replica.is_being_deleted:
                 tx.delete(REPLICAS, str(node.member), id)
 
+        original = original_of(node.store.view(), id)
+        if original and original.member not in {node.member, *node.members.reachable()}:  # This spares the barriers.
+            raise Unavailable(f"{name_of(node.store.view(), original.member)} has the other copy, and is offline")
         await node.store.confirm()
         if has_diverged(node.store.view(), node.member, id):  # That may need the same set of copies.
             raise Unavailable("This member has yet to set its old data of the volume aside")

@@ -38,6 +38,8 @@ _OUTAGE_THRESHOLD = 15
 """Seconds. With the shortest threshold, a stall of a loaded machine would fence the other members too."""
 _LEASE_RENEWAL = 3
 """Seconds within which each member's lease gets a new threshold."""
+_ORPHANS_APPEAR = 2
+"""Seconds after a removal within which a replica that was waiting for the lost member becomes an orphaned volume."""
 
 
 def protect(g: Generator) -> Operation:
@@ -208,6 +210,7 @@ def replace_member(g: Generator) -> Operation:
         if not until(90, remove):
             raise ApiError(f"{victim.name} cannot be removed", 0)
         g.site.join_new_host(victim, api)
+        time.sleep(_ORPHANS_APPEAR)
         return {"left": left}
 
     def clean_up() -> bool:
