@@ -109,9 +109,10 @@ def replicate(g: Generator) -> Operation:
     return Operation(f"replicate {one.label}", request("POST", url(one, "/replica"), {}), members=MEMBERS)
 
 
-def _handover(one: Item) -> Operation:
+def _handover(one: Item, *, is_forced: bool = False) -> Operation:
     def effect(model: Model, member: str) -> None:
-        model.move_service(model.find(one), member)
+        # A forced failover goes ahead of a combined move, which may have changed the instance's project by then.
+        model.move_service(need(model.by_id(one.id)) if is_forced else model.find(one), member)
 
     effects = [partial(effect, member=member) for member in MEMBERS]
     return Operation(f"fail over {one.label}", request("POST", url(one, "/failover"), {}), effects, members=MEMBERS)
@@ -131,7 +132,9 @@ def force_failover(g: Generator) -> Operation:
         copy = next((copy["name"] for status in own for copy in status["copies"]), "")
         return call(api, "POST", url(one, "/failover"), {"accept_loss": True, "copy": copy})
 
-    return replace(_handover(one), text=f"force the failover of {one.label}", run=run, accepts_loss=True)
+    return replace(
+        _handover(one, is_forced=True), text=f"force the failover of {one.label}", run=run, accepts_loss=True
+    )
 
 
 def _listed_on(api: Daemon, member: Daemon, status: str = "") -> set[tuple[str, str]]:

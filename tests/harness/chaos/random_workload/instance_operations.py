@@ -273,7 +273,7 @@ def move_combined(g: Generator) -> Operation:
     member = g.member(one.member) if g.chance(0.5) else ""
     g.require(pool or project)
 
-    def effect(model: Model) -> None:
+    def effect(model: Model, project: str = project, member: str = member) -> None:
         now = model.find(one)
         now.pool = pool or now.pool
         model.move(now, project or now.project, member or now.member)
@@ -288,6 +288,7 @@ def move_combined(g: Generator) -> Operation:
         f"move {one.label} to pool={pool} project={project} member={member}",
         request("POST", url(one, target=member), body),
         [effect],
+        abandoned=[partial(effect, member=""), partial(effect, project="", member="")],
         halfway=halfway if pool and (project or member) else None,
         members=[one.member, member or one.member],
         borrows=1,

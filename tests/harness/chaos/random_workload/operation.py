@@ -4,6 +4,7 @@ import itertools
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
+from functools import partial
 from typing import Any
 
 from tests.harness.chaos.random_workload.model import Effect, Impossible, Model, need, nothing
@@ -34,6 +35,7 @@ class Operation:
         done: One of these is the effect of a success.
         failed: What a reported failure may have changed.
         torn: What else a killed daemon may leave, beside nothing and `done`.
+        abandoned: What a reported failure may leave if a simultaneous operation `accepts_loss`.
         halfway: Leads to a state that a simultaneous operation may see, and back from it.
         members: Those that do the work, and so are worth killing.
         is_alone: No other operation may run beside it, because the model could not tell the result.
@@ -56,6 +58,7 @@ class Operation:
     done: Sequence[Effect] = (nothing,)
     failed: Sequence[Effect] = ()
     torn: Sequence[Effect] = ()
+    abandoned: Sequence[Effect] = ()
     halfway: tuple[Effect, Effect] | None = None
     members: Sequence[str] = ()
     is_alone: bool = False
@@ -76,11 +79,11 @@ class Operation:
     began: float = 0
     ended: float = 0
 
-    def results(self, model: Model, *, is_unsure: bool) -> list[Model]:
+    def results(self, model: Model, *, is_unsure: bool, is_forced: bool = False) -> list[Model]:
         """Return the different models that its answer allows after a given one. After a kill, an error `is_unsure`."""
         effects = [*self.done] if self.error is None or is_unsure else []
         if self.error:
-            effects += [*self.failed, *(self.torn if is_unsure else ())]
+            effects += [*self.failed, *(self.torn if is_unsure else ()), *(self.abandoned if is_forced else ())]
         results = [model] if self.error or (model.is_lossy and not self.needs_quorum) else []
         for changed in filter(None, (applied(model, effect) for effect in effects)):
             for borrowed in range(-1, self.borrows + 1):
@@ -104,12 +107,14 @@ def applied(model: Model, effect: Effect) -> Model | None:
 
 def outcomes(model: Model, group: Sequence[Operation], *, is_unsure: bool) -> Iterator[Model]:
     """Yield the models that the answers allow, for each order in which one or two operations may have happened."""
+    is_forced = any(operation.accepts_loss for operation in group)
     for order in itertools.permutations(group):
         if order[-1].ended < order[0].began and order[-1].error is None:
             continue
         models = [model]
         for operation in order:
-            models = [after for before in models for after in operation.results(before, is_unsure=is_unsure)]
+            results = partial(operation.results, is_unsure=is_unsure, is_forced=is_forced)
+            models = [after for before in models for after in results(before)]
         yield from models
         if len(order) > 1 and order[1].halfway:
             yield from _interleaved(model, order[0], order[1], is_unsure=is_unsure)
