@@ -16,6 +16,7 @@ from lxdnode.drivers.storage import block_volume_files
 from lxdnode.node.cluster_admin.orphans import Orphans
 from tests.harness.chaos.random_workload.model import Item, Markers, Model
 from tests.harness.chaos.random_workload.observer import BLOCK_SIZE
+from tests.harness.chaos.simulation.disk import Disk
 from tests.harness.chaos.simulation.event_loop import product_callers
 from tests.harness.chaos.simulation.host import Host, current_host, hosts
 from tests.harness.chaos.simulation.world import world
@@ -91,18 +92,22 @@ class DeletionWatch:
         """The markers that earlier steps have written."""
         self._owners: defaultdict[str, set[int]] = defaultdict(set)
         """The IDs of the items that have ever had each marker."""
-        self._confirmed: dict[str, tuple[Host, float]] = {}
-        """The host that has last confirmed a volume with each marker, and when."""
+        self._confirmed: dict[str, tuple[Disk, float]] = {}
+        """The disk of the host that has last confirmed a volume with each marker, and when."""
         world.deleting = self._deleting
         world.confirming = self._confirming
 
     def _confirming(self, path: Path) -> None:
-        self._confirmed |= dict.fromkeys(_markers_below(path), (current_host(), world.now))
+        self._confirmed |= dict.fromkeys(_markers_below(path), (current_host().disk, world.now))
 
     def _was_lost_after_confirming(self, marker: str) -> bool:
-        """Return whether a marker's host has failed just after it had confirmed it. No member can know that yet."""
-        host, at = self._confirmed.get(marker, (None, 0.0))
-        return host is not None and not host.is_on and world.now - at < _AFTER_CONFIRMATION
+        """Return whether a marker's disk was destroyed just after its confirmation. No member can know that yet.
+
+        A power cut is no excuse, because what is confirmed must be on the disk.
+        """
+        disk, at = self._confirmed.get(marker, (None, 0.0))
+        is_destroyed = disk is not None and all(host.disk is not disk for host in hosts.values())
+        return is_destroyed and world.now - at < _AFTER_CONFIRMATION
 
     def expect(self, before: Model, after: Sequence[Model]) -> None:
         """Decide which markers must survive a step, given the models that the step's answers allow.
