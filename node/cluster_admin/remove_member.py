@@ -377,10 +377,7 @@ def _image_deletions(view: View, number: int) -> Iterator[TxFunction]:
 def _volume_deletions(view: View, number: int) -> Iterator[TxFunction]:
     def unless_taken_over(pool: str, id: str, snapshots: list[str], tx: Tx) -> None:
         if (record := tx.get(VOLUMES, id, pool)) and record.member == number:
-            for snapshot in snapshots:
-                tx.delete(VOLUME_SNAPSHOTS, snapshot, id)
-            if not tx.raw_records(VOLUME_SNAPSHOTS.name, id):
-                volumes_db.delete_records(tx, pool, id)
+            volumes_db.drop_with_member(tx, pool, id, snapshots)
 
     for pool, _record in view.all(POOLS):
         for id in (id for id, volume in view.all(VOLUMES, pool) if volume.member == number):

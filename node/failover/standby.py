@@ -25,7 +25,7 @@ from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.members.db import name_of
 from lxdnode.node.records.failover import REPLICAS, Copy, Replica, VolumeRef, has_diverged, set_replica
 from lxdnode.node.records.instances import Expanded, expand
-from lxdnode.node.records.storage import POOLS
+from lxdnode.node.records.storage import POOLS, volume_prefix
 from lxdnode.node.state import Node
 from lxdnode.node.storage import deletions, recovery_files
 from lxdnode.node.storage.manager import Storage
@@ -280,7 +280,8 @@ class Standby:
         if record is None or (orphan.kind.is_snapshot and snapshot is None):
             return
         config = {key: value for key, value in record.config.items() if key not in IDMAP_KEYS} | copy.state
-        record = msgspec.structs.replace(record, name=record.name + suffix, config=config)
+        name = replica.copies[-1].volume.name.removeprefix(volume_prefix(record.project))  # That before any rename.
+        record = msgspec.structs.replace(record, name=name + suffix, config=config)
         pool = self._node.store.view().get_by_name(POOLS, copy.volume.pool)[1]
         driver = self._storage.driver(pool.name)
         if isinstance(driver, RecoverableDriver):

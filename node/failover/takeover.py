@@ -126,14 +126,21 @@ class Takeovers:
         await self._standby.check_names_free(parts)
 
     def _check_interfaces(self, id: str) -> None:
+        """Refuse to take a group that serves where it is, and that would not start here.
+
+        A group that has not started since its failover is taken, because only then does it move on to the next member.
+        """
         view = self._node.store.view()
-        for obstacle in filter(None, map(missing_interface, groups.of(view, expand(view, id)))):
+        group = groups.of(view, expand(view, id))
+        if any(db.unstarted_on(view, instance) for instance in group):
+            return
+        for obstacle in filter(None, map(missing_interface, group)):
             raise NodeError(f"{name_of(view, self._node.member)} {obstacle}")
 
     async def _take_from_member(self, id: str, pending: Handover) -> None:
         try:
             await self._check_promotable(id)
-            if not pending.accepts_loss:  # The instance still serves where it is.
+            if not pending.accepts_loss:
                 self._check_interfaces(id)
             await self._commit(id, await handover.obtain_release(self._node, id, pending))
         except (NodeError, DriverError, OSError) as error:
@@ -210,6 +217,8 @@ class Takeovers:
             await store.confirm()
             if store.view().get(TAKEOVERS, key) != takeover:
                 raise NodeError("The instance has failed over to another member")
+            if not all(db.is_failing_over(store.view(), id, takeover.member) for id in takeover.instances):
+                raise Unavailable("Another member is trying to take the instance")
 
         if driver.is_shared:
             await driver.evict(volume.on_host, confirm)

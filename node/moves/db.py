@@ -18,7 +18,14 @@ from lxdnode.node.instances.config import cloud_init, validation, volatile
 from lxdnode.node.members import db as member_db
 from lxdnode.node.moves import volumes
 from lxdnode.node.records import phases
-from lxdnode.node.records.failover import FAILING_OVER, LEASES, MOVE_COPIES, MoveCopy, remove_from_takeovers
+from lxdnode.node.records.failover import (
+    FAILING_OVER,
+    LEASES,
+    MOVE_COPIES,
+    MoveCopy,
+    remove_from_takeovers,
+    takeover_of,
+)
 from lxdnode.node.records.instances import INSTANCES, KIND, STATUS, STOPPED, Instance, Status, check_created, expand
 from lxdnode.node.records.members import settings_of
 from lxdnode.node.records.projects import qualify
@@ -80,10 +87,6 @@ def begin(
         )
     if is_abandoned:
         phases.act_as(tx, id, phases.Role.RESCUER)
-    if is_abandoned and operation != FAILING_OVER:
-        # Otherwise the offline member would go on with its takeover when it returns, and evict the new owner.
-        shared = (disk.volume for disk in disks.of_instance(tx.peek, expand(tx, id)) if disk.is_shared)
-        remove_from_takeovers(tx, [id, *shared])
     if instance_db.is_running(tx, id) and not (live or restarts or is_abandoned):
         raise NodeError(RUNNING_ERROR)
     if live and name != instance.name:
@@ -100,8 +103,11 @@ def roll_back(tx: Tx, id: str, member: int) -> bool:
     if instance is None or instance.member != member:
         return False
     if instance.phase == "moving":
-        instance = msgspec.structs.replace(instance, phase="created", operation="")
         name_reservations.release(tx, id)
+        if instance.operation != FAILING_OVER and takeover_of(tx.preview(), id):  # Its member has yet to finish that.
+            instance = msgspec.structs.replace(instance, operation=FAILING_OVER)
+        else:
+            instance = msgspec.structs.replace(instance, phase="created", operation="")
     # Write even if it is not moving, to fence off a `begin` with unknown outcome that nobody would finalize.
     tx.put(INSTANCES, id, instance)
     return True
@@ -119,6 +125,10 @@ def complete(tx: Tx, id: str, name: str, operation: str, host: instance_db.Host,
     record = instance.record
     _check_moving(record, operation)
     member_db.check_not_witness(tx, host.member)
+    if operation != FAILING_OVER and takeover_of(tx.peek, id):
+        # Otherwise the offline member would go on with its takeover when it returns, and evict the new owner.
+        shared = (disk.volume for disk in disks.of_instance(tx.peek, instance) if disk.is_shared)
+        remove_from_takeovers(tx, [id, *shared])
     kept = dict(instance.status.volatile)
     if record.type == CONTAINER:
         volatile.change_member(tx, id, record.member, host.member, host.range, instance.config, kept)

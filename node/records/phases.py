@@ -61,7 +61,8 @@ INSTANCE: Transitions = {
     # rollback is always safe, so the leader, an evacuation and a rescuer make it too.
     (MOVING, CREATED): (Role.OWNER, Role.NEW_OWNER, Role.BYSTANDER),
     (CREATED, TAKEN_OVER): (Role.NEW_OWNER,),
-    (MOVING, TAKEN_OVER): (Role.NEW_OWNER,),
+    # A takeover replaces a move. The rollback of a rescue returns to the takeover that the rescue has interrupted.
+    (MOVING, TAKEN_OVER): (Role.NEW_OWNER, Role.OWNER, Role.BYSTANDER),
     (TAKEN_OVER, TAKEN_OVER): (Role.NEW_OWNER,),
     (TAKEN_OVER, MOVING): (Role.RESCUER,),
     (TAKEN_OVER, CREATED): (Role.OWNER,),
@@ -204,8 +205,11 @@ def _is_removed(tx: Tx, number: int) -> bool:
 def _check_not_in_takeover(tx: Tx, change: _Change) -> None:
     """Refuse what would bypass an unfinished takeover: any change of its volumes, and a new phase of its instances.
 
-    The transaction may do so if it also changes the takeover, or removes its member by force.
+    The transaction may do so if it also changes the takeover, or removes its member by force. A rescue may begin, and
+    ends the takeover when it commits.
     """
+    if (change.id, Role.RESCUER) in tx.roles:
+        return
     is_leaving = _phase(change.old) == TAKEN_OVER and _identity(change.old) != _identity(change.new)
     if change.old is None or not (is_leaving or isinstance(change.old, Volume)):
         return

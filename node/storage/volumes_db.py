@@ -2,7 +2,7 @@
 
 import re
 import uuid
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import msgspec
 
@@ -474,17 +474,30 @@ def _has_successor(view: View, id: str, successor: str) -> bool:
     return any(replica.successor == successor for replica in replicas_of(view, id).values())
 
 
+def drop_with_member(tx: Tx, pool_id: str, id: str, snapshots: Collection[str]) -> None:
+    """Delete some snapshot records of a removed member's volume, and with the last of them the volume's own records."""
+    _keep_with_replicas(tx, id, get(tx, pool_id, id))
+    for snapshot in snapshots:
+        tx.delete(VOLUME_SNAPSHOTS, snapshot, id)
+    if not tx.raw_records(VOLUME_SNAPSHOTS.name, id):
+        delete_records(tx, pool_id, id)
+
+
+def _keep_with_replicas(tx: Tx, id: str, volume: Volume) -> None:
+    """Copy the records of a complete volume into its replicas. They describe the orphans that the replicas become."""
+    snapshots = dict(tx.peek.all(VOLUME_SNAPSHOTS, id))
+    for member, replica in replicas_of(tx, id).items() if volume.phase == "created" else ():
+        set_replica(tx, id, member, replica, lost_volume=volume, lost_snapshots=replica.lost_snapshots | snapshots)
+
+
 def delete_records(tx: Tx, pool_id: str, id: str) -> None:
     """Delete the records of a volume, its snapshots and its backups, if they exist, after its data was removed.
 
-    The snapshot records of a volume that goes to the trash are kept. If a complete volume is dropped with its member,
-    its replicas keep the records.
+    The snapshot records of a volume that goes to the trash are kept.
     """
     volume = tx.get(VOLUMES, id, pool_id)
     if volume is not None:
-        for member, replica in replicas_of(tx, id).items() if volume.phase == "created" else ():
-            snapshots = dict(tx.peek.all(VOLUME_SNAPSHOTS, id))
-            set_replica(tx, id, member, replica, lost_volume=volume, lost_snapshots=snapshots)
+        _keep_with_replicas(tx, id, volume)
         name_reservations.release(tx, pool_id, id)
         tx.release_name(name_index(pool_id, volume), volume.name, volume.project)
         tx.delete(VOLUMES, id, pool_id)

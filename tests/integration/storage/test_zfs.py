@@ -283,7 +283,7 @@ def test_instance_whose_deletion_has_failed_does_not_start(pool: Daemon, fingerp
             pool.delete(C1)
         with pytest.raises(ApiError, match='running a "delete" operation'):
             start(pool)
-    within(60, "the deletion ends", lambda: C1 not in pool.get("/1.0/instances"))
+    within(60, "the deletion ends", lambda: C1 not in pool.get("/1.0/containers"))
 
 
 def test_locked_pool_is_reported_and_works_once_its_key_is_loaded(

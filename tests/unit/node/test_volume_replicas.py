@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, nullcontext
+from functools import partial
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import msgspec
@@ -9,6 +10,7 @@ import pytest
 import trio
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.storage.base import Volume
 from lxdnode.node.errors import NodeError, PreconditionFailed, Unavailable
 from lxdnode.node.failover import db, losses, replica_db, replication, status
@@ -16,6 +18,7 @@ from lxdnode.node.failover.inventory import copies_of
 from lxdnode.node.failover.replica_db import Transfer
 from lxdnode.node.failover.standby import RECEIVED, Standby
 from lxdnode.node.failover.takeover import Takeovers
+from lxdnode.node.instances.db import Host
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.records import phases
 from lxdnode.node.records.failover import (
@@ -34,7 +37,8 @@ from lxdnode.node.records.failover import (
 )
 from lxdnode.node.records.instances import INSTANCES
 from lxdnode.node.records.members import Member
-from lxdnode.node.records.storage import POOLS, VOLUMES, Pool
+from lxdnode.node.records.storage import POOLS, VOLUME_SNAPSHOTS, VOLUMES, Pool, VolumeSnapshot
+from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.retirement import Retirement
 from lxdnode.node.store.tables import Tx
 from tests.harness.failover_database import Database, devices
@@ -283,14 +287,40 @@ def test_rollback_of_an_earlier_move_does_not_end_a_takeover() -> None:
         commit_as(cluster, 2, lambda tx: move_db.roll_back(tx, "b", 2))
 
 
-def test_move_from_an_offline_member_ends_its_takeover_on_shared_storage() -> None:
-    """That member would otherwise evict the new owner when it returns."""
+def rescued_from_a_takeover() -> Database:
+    """Return a cluster in which m3 has begun to move an instance on Ceph away from m2, which was taking it over."""
     cluster = Database({"b": "x"}, "b")
     cluster.commit(lambda tx: tx.put(POOLS, "pool", Pool(name="pool", driver="ceph")))
     cluster.expire(1, {"b": 2})
     cluster.take_over(2)
     commit_as(cluster, 3, lambda tx: move_db.begin(tx, "b", "b", "rescue", is_abandoned=True))
+    return cluster
+
+
+def test_move_from_an_offline_member_ends_its_takeover_on_shared_storage() -> None:
+    """That member would otherwise evict the new owner when it returns."""
+    cluster = rescued_from_a_takeover()
+    commit_as(cluster, 3, lambda tx: move_db.complete(tx, "b", "b", "rescue", Host(3, 1, Range(10**5, 65536))))
     assert not list(cluster.view.all(TAKEOVERS))
+
+
+def test_takeover_continues_after_a_failed_move_from_its_offline_member() -> None:
+    cluster = rescued_from_a_takeover()
+    commit_as(cluster, 3, lambda tx: move_db.roll_back(tx, "b", 2))
+    assert db.is_failing_over(cluster.view, "b", 2)
+    cluster.finish(2)
+    assert cluster["b"].record.phase == "created"
+
+
+def test_replica_keeps_the_records_of_all_snapshots_that_are_dropped_with_a_member() -> None:
+    cluster = Database({"b": "x"}, "b")
+    cluster.replicate("b", 2)
+    for name in ("s1", "s2"):
+        cluster.commit(partial(Tx.put, table=VOLUME_SNAPSHOTS, id=name, record=VolumeSnapshot(name=name), group="x"))
+    for name in ("s1", "s2"):
+        cluster.commit(partial(volumes_db.drop_with_member, pool_id="pool", id="x", snapshots=[name]))
+    assert cluster.view.get(VOLUMES, "x", "pool") is None
+    assert replicas_of(cluster.view, "x")[2].lost_snapshots.keys() == {"s1", "s2"}
 
 
 async def test_handover_is_aborted_before_the_stop_if_its_target_lacks_an_interface() -> None:
