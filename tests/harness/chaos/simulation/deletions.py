@@ -31,7 +31,8 @@ _AFTER_CONFIRMATION = 0.5
 """Seconds within which a deletion must follow the confirmation of the other copy, if that is lost meanwhile."""
 _MARKER = re.compile(r"m\d+")
 _REPLICA_DIRECTORY = "/.replica-"
-_RECEIVED_COPY = re.compile(r"/\.replica-received-[^/]+/(\w+)")
+_COPY = re.compile(r"(.*)/\.replica-[^/]+/(\w+)")
+"""Matches the directory of all sets in a pool, and the name of a copy. A takeover renames the set."""
 _RESTORE_TEST = "restore-test-"
 
 
@@ -55,8 +56,8 @@ def _holdings(model: Model) -> set[tuple[int | str, str]]:
 
 def _is_unfinished_transfer(directory: str) -> bool:
     """Return whether a directory is in a received copy whose replication has never come as far as its commit."""
-    match = _RECEIVED_COPY.search(directory)
-    return match is not None and match[1] not in world.offered_copies
+    match = _COPY.match(directory)
+    return match is not None and (match[1], match[2]) in world.received_copies and match[2] not in world.offered_copies
 
 
 def _markers_below(path: Path) -> Iterator[str]:

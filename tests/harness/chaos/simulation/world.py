@@ -43,6 +43,7 @@ class World:
         violations: The kind and the details of each fault that a fake has noticed.
         deleting: Returns the context in which a fake deletes a path for the product.
         confirming: Is called with the path of each original that a member confirms for another's deletion.
+        received_copies: The directory of the sets, and the name, of each stream that a host has received.
         offered_copies: The names of the copies that any transaction has tried to record as parts of a replica.
     """
 
@@ -55,6 +56,7 @@ class World:
         self.violations: list[tuple[str, str]] = []
         self.deleting: Callable[[Path], AbstractContextManager[object]] = nullcontext
         self.confirming: Callable[[Path], None] = lambda _path: None
+        self.received_copies: set[tuple[str, str]] = set()
         self.offered_copies: set[str] = set()
         self._events: list[tuple[float, int, Callable[[], object]]] = []
         self._numbers = itertools.count()

@@ -107,6 +107,7 @@ async def _send(path: Path, base: Path | None) -> AsyncGenerator[bytes, None]:
 
 async def _receive(chunks: AsyncIterator[bytes], staging: Path, directory: str, *, in_place: bool = False) -> None:
     await trio.Path(staging / directory).mkdir()
+    world.received_copies.add((str(staging.parent), directory))
     for stream in await transfers.decode_all(chunks, _SendStream):
         await pause(0.005, 0.04)
         birth = _identify(_find_parent(staging, stream)).birth if stream.parent else ""
