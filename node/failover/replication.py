@@ -319,6 +319,7 @@ class Replication:
         async with AsyncExitStack() as sending:
             async with self._locked(instances, volumes):
                 await sending.enter_async_context(self._parents_locked(volumes))
+                self._unchanged_group(instances, volumes)  # Any later change has the new parents deleted again.
                 request = await self._capture(transfer, previous, in_full)
             for id in instances:
                 sending.enter_context(node.locks.session(id, _CONFLICTS))
@@ -331,11 +332,13 @@ class Replication:
         raise Interrupted("The transfer was aborted for another operation on the instance")
 
     def _unchanged_group(self, instances: Sequence[str], volumes: list[str]) -> list[Expanded]:
-        """Return the instances with some IDs, or raise Interrupted unless they are still a group with `volumes`."""
+        """Return the instances with some IDs, or raise Interrupted unless they still replicate `volumes`."""
         view = self._node.store.view()
         group = self._group(next((id for id in instances if view.get(INSTANCES, id)), instances[0]))
         if [instance.id for instance in group] != list(instances) or self._volumes(group) != volumes:
             raise Interrupted("Its volumes, or the instances that share them, have changed. Try again")
+        if not all(failover_policy.is_eligible(view, id) for id in instances):
+            raise Interrupted("The instance is no longer protected")
         return group
 
     @asynccontextmanager

@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 import msgspec
 import pytest
 import trio
+from trio.testing import wait_all_tasks_blocked
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.idmap import Range
@@ -19,6 +20,7 @@ from lxdnode.node.failover.replica_db import Transfer
 from lxdnode.node.failover.standby import RECEIVED, Standby
 from lxdnode.node.failover.takeover import Takeovers
 from lxdnode.node.instances.db import Host
+from lxdnode.node.machinery.locks import Action
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.records import phases
 from lxdnode.node.records.failover import (
@@ -332,3 +334,29 @@ async def test_handover_is_aborted_before_the_stop_if_its_target_lacks_an_interf
     [(_id, aborted)] = cluster.view.all(HANDOVERS)
     assert aborted.error.startswith("m2 lacks the interface missing0")
     node.peers.request.assert_not_called()
+
+
+async def test_replication_captures_nothing_if_the_protection_ends_while_it_waits(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A restore can switch the protection off. Nothing would delete a copy that is captured after that."""
+    cluster = Database({"b": ""}, "b")
+    cluster.replicate("b", 2)
+    node = cluster.node(1)
+    node.members = Mock(reachable=lambda: {1, 2, 3})
+    node.local_state.get.return_value = None
+    pool = AsyncMock()
+    monkeypatch.setattr(replication, "replicas_in", lambda _storage, _name: pool)
+    monkeypatch.setattr(replication, "choose_standby", lambda *_arguments: 2)
+    reports = Mock(expand_with_pending=cluster.__getitem__)
+    sender = replication.Replication(node, AsyncMock(), Mock(), reports)
+
+    async def replicate() -> None:
+        with pytest.raises(NodeError, match="no longer protected"):
+            await sender.replicate("b")
+
+    async with trio.open_nursery() as nursery, node.locks.hold("b", Action.RESTORE):
+        nursery.start_soon(replicate)
+        await wait_all_tasks_blocked()
+        cluster.change("b", config={})
+    pool.capture.assert_not_called()
