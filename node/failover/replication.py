@@ -36,6 +36,7 @@ from lxdnode.node.machinery.locks import Action, Effect
 from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations import turns
+from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.records.failover import REPLICAS, Copy, Replica, VolumeRef, has_diverged, replicas_of
 from lxdnode.node.records.instances import INSTANCES, Expanded, check_created, expand
 from lxdnode.node.state import Node
@@ -169,7 +170,7 @@ class Replication:
         self._reports = reports
         self._storage = storage
         self._runner = runner
-        self._queue = turns.Queue(turns.SCHEDULED)
+        self._queue = turns.Queue(turns.REPLICATION)
         self._offers: dict[str, _Offer] = {}
         """By volume ID. So is `_running`."""
         self._running: dict[str, trio.CancelScope] = {}
@@ -275,6 +276,11 @@ class Replication:
         if not volumes:
             reason = failover_policy.group_obstacle(node.store.view(), group[0])
             raise Invalid(f'Instance "{group[0].name}" has nothing to replicate: {reason or "it is on shared storage"}')
+
+        async def attempt() -> float:
+            with interruptible():
+                return await _with_fallback(partial(self._replicate, instances, volumes, current))
+
         async with node.locks.hold_all_named((_REPLICATION + volume for volume in volumes), "replicate"):
             if not any(intents.has_replicated_move(node.local_state, volume) for volume in volumes):
                 progress = self._progress[instances[0]]
@@ -284,7 +290,7 @@ class Replication:
                         self._running |= dict.fromkeys(volumes, scope)
                         project = expand(node.store.view(), id).project
                         async with self._queue.turn(project, is_tenant=turns.is_tenant(node.store.view(), project)):
-                            taken_at = await _with_fallback(partial(self._replicate, instances, volumes, current))
+                            taken_at = await turns.restartable(attempt)
                         progress.verified = trio.current_time()
                         progress.duration = progress.verified - progress.started
                         return taken_at

@@ -43,7 +43,7 @@ from lxdnode.node.offsite_backups.manifest import (
     SavedObject,
     SavedPool,
 )
-from lxdnode.node.operations import cancellation
+from lxdnode.node.operations import turns
 from lxdnode.node.operations.cancellation import OperationCancelled, interruptible, point_of_no_return
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects.limits import disk_limit_key
@@ -89,8 +89,7 @@ class Backups:
             failed = partial(_record_failure, series=series)
             try:
                 async with catalog.recording(self._node, failed, "record failed backup"):
-                    with cancellation.step():
-                        id = await self._back_up_or_repeat(subject, series[0], operation)
+                    id = await turns.restartable(partial(self._back_up_or_repeat, subject, series[0], operation))
             except OperationCancelled:
                 raise
             except Exception as error:

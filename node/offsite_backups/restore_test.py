@@ -22,6 +22,7 @@ from lxdnode.node.offsite_backups.jobs import PROGRESS, Jobs
 from lxdnode.node.offsite_backups.manifest import SavedBackup
 from lxdnode.node.offsite_backups.restore import Restores
 from lxdnode.node.offsite_backups.restore_plan import Plan, PlannedVolume, RestoreOptions
+from lxdnode.node.operations import turns
 from lxdnode.node.operations.cancellation import OperationCancelled, interruptible
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.records.instances import INSTANCES, apply_profiles, expand
@@ -90,13 +91,19 @@ class RestoreTests:
         names = {volume.id: f"{name}-{number}" for number, volume in enumerate(found.backup.volumes)}
         project = catalog.project_of(self._node.store.view(), found.series)
         options = RestoreOptions(project, name, is_copy=True, volume_names=names, volume_prefix=f"{name}-")
-        async with AsyncExitStack() as copy:
-            async with self._jobs.turn(project), self._jobs.session(found.series.target, "read", operation) as session:
+
+        async def restore() -> Plan:
+            async with self._jobs.session(found.series.target, "read", operation) as session:
                 session.progress("Restoring a copy")
                 with interruptible():
                     backup = await SavedBackup.open(session.repository, found.backup.id)
                 plan = _isolated(self._node.store.view(), self._restores.plan(backup, options))
                 await copy.enter_async_context(self._restores.temporary(backup, plan, operation))
+                return plan
+
+        async with AsyncExitStack() as copy:
+            async with self._jobs.turn(project):
+                plan = await turns.restartable(restore)
             operation.progress(PROGRESS)("Running the command")
             await self._instances.lifecycle.start(plan.instances[0].id)
             timeout = int(config.get(TIMEOUT) or _DEFAULT_TIMEOUT)

@@ -29,6 +29,7 @@ class Cancellation:
     def __init__(self, allowed: bool) -> None:
         self.allowed = allowed
         self.requested = False
+        self.is_postponed = False
         self.scopes: set[trio.CancelScope] = set()
         self.step: Cancellation | None = None
 
@@ -39,6 +40,11 @@ class Cancellation:
             scope.cancel()
         if self.step and self.step.allowed:
             self.step.request()
+
+    def postpone(self) -> None:
+        """Like `request`, for work that the daemon itself stops, and will begin again."""
+        self.is_postponed = True
+        self.request()
 
 
 current: ContextVar[Cancellation | None] = ContextVar("cancellation", default=None)
@@ -83,7 +89,7 @@ def point_of_no_return() -> None:
 
 
 @contextmanager
-def step() -> Iterator[None]:
+def step() -> Iterator[Cancellation]:
     """Limit a `point_of_no_return` to the block. A client may still cancel after it, which prevents the next step.
 
     Raises:
@@ -92,10 +98,10 @@ def step() -> Iterator[None]:
     state = current.get() or Cancellation(allowed=False)
     if state.requested:
         raise OperationCancelled
-    state.step = Cancellation(state.allowed)
+    state.step = Cancellation(allowed=True)
     token = current.set(state.step)
     try:
-        yield
+        yield state.step
     finally:
         current.reset(token)
         state.step = None

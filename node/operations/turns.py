@@ -7,21 +7,33 @@ held locks that other projects needed.
 
 A tenant decides how long its commands, and so the locks of its instances, take. Its turn therefore gives up the shared
 slot while it waits for either. It continues without waiting again, because it may hold locks by then.
+
+Nothing tells in advance how long a replication or a backup takes. Such work therefore begins in a lane for short work,
+and moves on to the next lane when it outlasts that one. Each lane has the same limits. If the next lane is full, the
+work is abandoned, and begins again when it gets a turn there (`restartable`). Rejected: pausing the work, which would
+keep its locks and its connections.
 """
 
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Callable, Collection, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import partial
+from typing import TypeVar
 
 import trio
 
 from lxdnode.drivers.cpu_work import origin
 from lxdnode.node.errors import OverBudget
 from lxdnode.node.machinery import locks
-from lxdnode.node.operations.cancellation import interruptible
+from lxdnode.node.machinery.trio_util import run_until
+from lxdnode.node.operations import cancellation
+from lxdnode.node.operations.cancellation import Cancellation, OperationCancelled, interruptible
 from lxdnode.node.records.projects import find_project
 from lxdnode.node.store.tables import View
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,12 +45,14 @@ class Limits:
         own: How many of those need no shared slot, so that no other project can delay them.
         shared: Slots for all other turns.
         reserved: How many of those tenants leave free for the others.
+        lanes: Seconds for which `restartable` work may run in each lane but the last.
     """
 
     per_project: int
     own: int = 0
     shared: int = 0
     reserved: int = 0
+    lanes: tuple[float, ...] = ()
 
 
 OPERATIONS = Limits(per_project=4, own=1, shared=8)
@@ -46,12 +60,13 @@ TRANSFERS = Limits(per_project=8, own=8)
 """The ends of migrations. The other end sets their pace, so they share nothing."""
 RESTORE_TESTS = Limits(per_project=1, own=1)
 SCHEDULED = Limits(per_project=4, shared=4)
-"""For each of replication, the snapshots of instances and those of volumes."""
+"""For the snapshots of instances, and for those of volumes."""
+REPLICATION = Limits(per_project=4, shared=4, lanes=(5, 60))
 
 
 def backup_limits(concurrency: int) -> Limits:
     """Return the limits of off-site backups for a value of `backups.concurrency`."""
-    return Limits(per_project=1, shared=concurrency, reserved=min(concurrency - 1, 1))
+    return Limits(per_project=1, shared=concurrency, reserved=min(concurrency - 1, 1), lanes=(30, 600))
 
 
 @dataclass(eq=False)
@@ -61,11 +76,13 @@ class Turn:
     project: str
     is_tenant: bool
     pauses: int = 0
+    lane: int = 0
     granted: trio.Event = field(default_factory=trio.Event)
 
 
 def may_start(limits: Limits, running: Collection[Turn], turn: Turn) -> bool:
-    """Return whether `turn` fits beside the `running` ones."""
+    """Return whether `turn` fits beside the `running` ones of its lane."""
+    running = [other for other in running if other.lane == turn.lane]
     tenants = [one for one in running if one.is_tenant]
     active = Counter(one.project for one in tenants if not one.pauses)
     held_by_tenants = sum(max(count - limits.own, 0) for count in active.values())
@@ -83,8 +100,8 @@ class Queue:
     def __init__(self, limits: Limits) -> None:
         self.limits = limits
         self._running: set[Turn] = set()
-        self._waiting: dict[str, deque[Turn]] = {}
-        """By project. The project that has waited longest for a turn comes first."""
+        self._waiting: dict[tuple[int, str], deque[Turn]] = {}
+        """By lane and project. The project that has waited longest for a turn comes first."""
 
     @asynccontextmanager
     async def turn(
@@ -100,6 +117,7 @@ class Queue:
         """
         turn = self.join(project, is_tenant=is_tenant)
         token = locks.while_waiting.set(lambda: self._paused(turn))
+        held = _held.set((self, turn))
         try:
             if not turn.granted.is_set():
                 on_wait()
@@ -107,24 +125,35 @@ class Queue:
                     await turn.granted.wait()
             yield
         finally:
+            _held.reset(held)
             locks.while_waiting.reset(token)
             self.leave(turn)
 
     def join(self, project: str, *, is_tenant: bool = True) -> Turn:
         """Add a turn, which is granted at once if it fits. The caller must `leave` in any case."""
         turn = Turn(project, is_tenant)
-        self._waiting.setdefault(project, deque()).append(turn)
-        self._grant()
+        self._enqueue(turn)
         return turn
+
+    def _enqueue(self, turn: Turn) -> None:
+        self._waiting.setdefault((turn.lane, turn.project), deque()).append(turn)
+        self._grant()
+
+    def change_lane(self, turn: Turn) -> None:
+        """Give up a granted turn's slot, and ask for a slot in the next lane."""
+        self._running.remove(turn)
+        turn.lane += 1
+        turn.granted = trio.Event()
+        self._enqueue(turn)
 
     def leave(self, turn: Turn) -> None:
         """End a turn, or stop waiting for it."""
         if turn.granted.is_set():
             self._running.remove(turn)
         else:
-            self._waiting[turn.project].remove(turn)
-            if not self._waiting[turn.project]:
-                del self._waiting[turn.project]
+            self._waiting[turn.lane, turn.project].remove(turn)
+            if not self._waiting[turn.lane, turn.project]:
+                del self._waiting[turn.lane, turn.project]
         self._grant()
 
     @contextmanager
@@ -138,16 +167,60 @@ class Queue:
 
     def _grant(self) -> None:
         while turn := self._next():
-            waiting = self._waiting.pop(turn.project)
+            waiting = self._waiting.pop((turn.lane, turn.project))
             waiting.popleft()
             if waiting:
-                self._waiting[turn.project] = waiting
+                self._waiting[turn.lane, turn.project] = waiting
             self._running.add(turn)
             turn.granted.set()
 
     def _next(self) -> Turn | None:
         firsts = (waiting[0] for waiting in self._waiting.values())
         return next((turn for turn in firsts if may_start(self.limits, self._running, turn)), None)
+
+
+_held: ContextVar[tuple[Queue, Turn]] = ContextVar("turn")
+"""The innermost turn of the current task, or of the task that has started its operation."""
+
+
+async def restartable(work: Callable[[], Awaitable[T]]) -> T:
+    """Run work in the current turn, as a `cancellation.step`, without letting it hold up shorter work.
+
+    Args:
+        work: It may be stopped in its `interruptible` blocks, and is then called again.
+
+    Raises:
+        OperationCancelled: A client has cancelled the current operation.
+    """
+    queue, turn = _held.get()
+    results = list[T]()
+
+    async def attempt() -> None:
+        results.append(await work())
+
+    while not results:
+        with interruptible():
+            await turn.granted.wait()
+        with cancellation.step() as step:
+            try:
+                await run_until(attempt, partial(_change_lanes, queue, turn, step))
+            except OperationCancelled:
+                if not step.is_postponed:
+                    raise
+    return results[0]
+
+
+async def _change_lanes(queue: Queue, turn: Turn, step: Cancellation) -> None:
+    """Move a turn on whenever it outlasts its lane, and postpone its work if it has to wait. This never returns."""
+    for seconds in queue.limits.lanes[turn.lane :]:
+        await trio.sleep(seconds)
+        if not step.allowed:  # The work is being committed.
+            break
+        queue.change_lane(turn)
+        if not turn.granted.is_set():
+            step.postpone()
+            break
+    await trio.sleep_forever()
 
 
 class Turns:

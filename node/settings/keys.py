@@ -227,7 +227,7 @@ SERVER_KEYS = Table(
             between("number of backups", 1, 64),
             "2",
             live=True,
-            doc="Number of off-site backups, and of restores for tests, that each member runs at a time",
+            doc="Number of off-site backups and restore tests of similar duration that each member runs at a time",
         ),
         Key(
             "backups.schedule",

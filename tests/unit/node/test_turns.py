@@ -4,11 +4,12 @@ from unittest.mock import Mock
 
 import pytest
 import trio
-from trio.testing import wait_all_tasks_blocked
+from trio.testing import MockClock, wait_all_tasks_blocked
 
 from lxdnode.drivers.cpu_work import Origin, origin
 from lxdnode.node.errors import OverBudget
 from lxdnode.node.machinery.locks import Action, Locks
+from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.operations.operations import CANCELLED, WAITING, Operation, Operations
 from lxdnode.node.operations.turns import (
     OPERATIONS,
@@ -19,6 +20,7 @@ from lxdnode.node.operations.turns import (
     Turn,
     backup_limits,
     may_start,
+    restartable,
     waiting_for_guest,
 )
 
@@ -85,6 +87,29 @@ async def test_waiting_tenant_holds_no_shared_slot(waits_for: str) -> None:
         await wait_all_tasks_blocked()
         assert [queue.join(project).granted.is_set() for project in ("blue", "green")] == [False, True]
         nursery.cancel_scope.cancel()
+
+
+async def test_short_work_does_not_wait_for_long_work(autojump_clock: MockClock) -> None:
+    queue = Queue(Limits(per_project=1, shared=1, lanes=(5,)))
+    starts = list[tuple[str, float]]()
+    ends = dict[str, float]()
+
+    async def run(name: str, delay: float, seconds: float) -> None:
+        async def work() -> None:
+            starts.append((name, trio.current_time()))
+            with interruptible():
+                await trio.sleep(seconds)
+
+        await trio.sleep(delay)
+        async with queue.turn("blue"):
+            await restartable(work)
+        ends[name] = trio.current_time()
+
+    async with trio.open_nursery() as nursery:
+        for arguments in (("first", 0, 1000), ("second", 10, 1000), ("short", 20, 1)):
+            nursery.start_soon(run, *arguments)
+    assert starts == [("first", 0), ("second", 10), ("short", 20), ("second", 1000)]
+    assert ends == {"short": 21, "first": 1000, "second": 2000}
 
 
 @pytest.fixture
