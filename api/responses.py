@@ -43,6 +43,7 @@ _CODES: tuple[tuple[type[BaseException], int], ...] = (
     (errors.OverBudget, 429),
     (errors.NotImplementedHere, 501),
     (errors.Unavailable, 503),
+    (errors.NoSpace, 507),
 )
 encoder = msgspec.json.Encoder()
 

@@ -77,6 +77,7 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
         # No event says that a pool fills up, or that the kernel has made it read-only.
         when_ready("pool-usage", storage.usage_monitor.check, interval=_MINUTE),
         when_ready("pool-health", storage.health.poll, interval=5.0),
+        when_ready("pool-space", storage.free_space.poll, interval=5.0),
         when_ready("quota-repair", partial(repair_quotas, node, storage)),
         when_ready("volume-recovery", storage.volumes.snapshots.recover_and_expire, delay=_MINUTE, interval=_MINUTE),
         when_ready(

@@ -84,6 +84,10 @@ class Unavailable(NodeError):
     """Temporary failure: no quorum, an offline member, or a daemon that is starting or stopping (HTTP 503)."""
 
 
+class NoSpace(NodeError):
+    """A pool has no room for a replica (HTTP 507). This passes between members, and the message is the pool's name."""
+
+
 class Superseded(NodeError):
     """The object has changed while the work waited, so that it no longer applies here. It may have moved away."""
 

@@ -19,7 +19,7 @@ from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.linux import mountinfo
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import block_volume_files
-from lxdnode.drivers.storage.usage import Gauge, of_file_system
+from lxdnode.drivers.storage.usage import Gauge, Space, of_file_system, space_of_file_system
 
 POOLS = "storage-pools"
 """Subdirectory of the state directory in which pools are mounted by name."""
@@ -372,6 +372,20 @@ class Driver(ABC):
         """Return the fill level of each resource that the pool can run out of."""
         usage = await self.resources()
         return [Gauge(usage.used / (usage.total or 1))]
+
+    async def space(self) -> Space:
+        """Return the pool's size and free space. A sparse loop file can grow only as far as the host has room."""
+        space = await self._own_space()
+        if not self.is_loop_backed:
+            return space
+        file = loop_file_path(self._state, self.pool)
+        allocated = (await trio.Path(file).stat()).st_blocks * 512
+        reusable = max(allocated - (space.total - space.free), 0)
+        return Space(space.total, min(space.free, reusable + (await space_of_file_system(file)).free))
+
+    async def _own_space(self) -> Space:
+        usage = await self.resources()
+        return Space(usage.total, usage.total - usage.used)
 
     @property
     def is_loop_backed(self) -> bool:

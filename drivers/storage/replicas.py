@@ -85,6 +85,17 @@ class Replicas(ABC):
         """Create a copy from the output of `send` on a trusted host. It is on disk when this returns."""
 
     @abstractmethod
+    async def size(self, set_name: str, name: str) -> int:
+        """Return the bytes that the files of a received copy take, including those that it shares with other copies."""
+
+    async def uncharged_size(self, volume: Volume) -> int:
+        """Return the bytes of a volume's files that do not count towards its quota."""
+        return 0
+
+    async def make_way(self) -> None:  # noqa: B027  # btrfs keeps its own reserve for snapshots.
+        """In a full pool, release the space that has been held back for the `promote` of a few volumes."""
+
+    @abstractmethod
     async def mark_received(self, set_name: str, name: str) -> None:
         """Make a captured copy, sent or not, equal to a received one. It then outlives its volume. Can be repeated."""
 

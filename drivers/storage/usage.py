@@ -7,7 +7,34 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
 import trio
+
+_MAX_RESERVE = 10 << 30
+_SMALLEST_USEFUL = 32 << 20
+"""Free bytes below which programs fail already: a database allocates its log in files of 16 MiB."""
+
+
+class Space(msgspec.Struct, frozen=True, array_like=True):
+    """The bytes that a pool can hold, and how many of those are free for files."""
+
+    total: int
+    free: int
+
+    @property
+    def reserve(self) -> int:
+        """The bytes that replicas leave to the instances that run in the pool."""
+        return min(self.total // 10, _MAX_RESERVE)
+
+    @property
+    def room(self) -> int:
+        """The free bytes beyond the reserve. Negative if the reserve is in use."""
+        return self.free - self.reserve
+
+    @property
+    def is_full(self) -> bool:
+        """Whether so little of the reserve is left that writes fail, or are about to."""
+        return self.free <= min(max(self.reserve // 10, _SMALLEST_USEFUL), self.reserve)
 
 
 @dataclass(frozen=True)
@@ -33,3 +60,9 @@ async def of_file_system(path: Path) -> list[Gauge]:
     statvfs = await trio.to_thread.run_sync(os.statvfs, path)
     blocks, inodes = statvfs.f_blocks - statvfs.f_bfree, statvfs.f_files - statvfs.f_ffree
     return [Gauge(blocks / (blocks + statvfs.f_bavail or 1)), Gauge(inodes / (statvfs.f_files or 1), "inodes")]
+
+
+async def space_of_file_system(path: Path) -> Space:
+    """Return the space of a file system. Like `of_file_system`, this counts only free space that files can use."""
+    statvfs = await trio.to_thread.run_sync(os.statvfs, path)
+    return Space(statvfs.f_blocks * statvfs.f_frsize, statvfs.f_bavail * statvfs.f_frsize)

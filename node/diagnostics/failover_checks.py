@@ -6,15 +6,15 @@ from datetime import UTC, datetime, timedelta
 
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding, Skip
-from lxdnode.node.failover import copies, status
+from lxdnode.node.failover import copies, full_pools, replica_db, status
 from lxdnode.node.failover.leftovers import Located
 from lxdnode.node.failover.manager import Failover
-from lxdnode.node.instances import failover_policy
+from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.records.failover import FAILING_OVER, LEASES
-from lxdnode.node.records.instance_keys import FAILOVER_STANDBY
+from lxdnode.node.records.instance_keys import FAILOVER_STANDBY, LEFT_FULL_POOL
 from lxdnode.node.records.instances import INSTANCES, Expanded, expand
 from lxdnode.node.records.lifecycle_events import url
-from lxdnode.node.records.projects import qualify
+from lxdnode.node.records.projects import project_flag, qualify
 
 _REMEDY = 'Fix that cause. "lxd-node failover list" shows the state of all protected instances'
 _RECENT = timedelta(days=1)
@@ -46,6 +46,11 @@ def _instances(context: Context, failover: Failover) -> Iterator[Finding]:
         current, errors = status.status_of(view, instance, context.require_daemon().node.members), failover.errors(id)
         if current.unencrypted_pool and id in own:
             yield _unencrypted_replica(instance, current)
+        if id in own and LEFT_FULL_POOL in instance.status.volatile:
+            yield _left_full_pool(instance)
+        if id in own and current.full_pool and current.status in ("Degraded", "Unprotected"):
+            yield _lack_of_space(context, instance, current, current.full_pool)
+            continue
         if current.message == status.NO_REPLICA and id not in stranded and failover.awaits_replica(id):
             continue  # Its first replication is running, and the user has nothing to fix.
         if current.status == "Degraded" and id in own:
@@ -66,6 +71,54 @@ def _instances(context: Context, failover: Failover) -> Iterator[Finding]:
             cluster_wide=id not in own and not errors,
             is_outage=id in stranded and failover_policy.should_run(instance),
         )
+
+
+def _lack_of_space(
+    context: Context, instance: Expanded, current: status.FailoverStatus, pool: status.FullPool
+) -> Finding:
+    remedy = f'Free space in pool "{pool.name}" on {pool.location}, or enlarge that pool'
+    if pool.location == current.location:
+        target = _member_with_room(context, instance, current.standby)
+        move = f"lxd-node move {instance.name} --target {target}{project_flag(instance.project)}"
+        remedy += f', or move the instance with "{move}"' if target else ""
+    else:
+        remedy += ". The instance gets another standby by itself as soon as any member has room"
+    return Finding(
+        FindingType.PROTECTED_INSTANCE_LACKS_SPACE,
+        "high",
+        f'Instance "{instance.qualified_name}": {current.message}',
+        remedy,
+        instance.qualified_name,
+        url("instances", instance.name, project=instance.project),
+    )
+
+
+def _member_with_room(context: Context, instance: Expanded, standby: str) -> str:
+    """Return the name of an online member to which an instance could move, preferably its standby, or ""."""
+    view = context.view
+    members = context.require_daemon().node.members
+    group = groups.of(view, instance)
+    obstacles = replica_db.standby_obstacles(view, instance, members)
+    names = [
+        member.name
+        for member in members.online()
+        if obstacles.get(member.number) == "" and not full_pools.pool_without_room(group, members, member.number)
+    ]
+    return standby if standby in names else min(names, default="")
+
+
+def _left_full_pool(instance: Expanded) -> Finding:
+    pool = instance.status.volatile[LEFT_FULL_POOL]
+    return Finding(
+        FindingType.LEFT_FULL_POOL,
+        "moderate",
+        f'Instance "{instance.qualified_name}" was handed over because pool "{pool}" was full on its previous '
+        "member. It will not leave a full pool by itself again until you allow that",
+        "Find out what has filled that pool, and then run: "
+        f"lxc config unset {instance.name} {LEFT_FULL_POOL}{project_flag(instance.project)}",
+        instance.qualified_name,
+        url("instances", instance.name, project=instance.project),
+    )
 
 
 def _unencrypted_replica(instance: Expanded, current: status.FailoverStatus) -> Finding:

@@ -92,6 +92,8 @@ class FindingType(StrEnum):
     # Failover
     CANNOT_FAIL_OVER = "Instance cannot fail over"
     REPLICA_OUT_OF_DATE = "Replica is out of date"
+    PROTECTED_INSTANCE_LACKS_SPACE = "Protected instance lacks space"
+    LEFT_FULL_POOL = "Instance has left a full pool"
     REPLICA_NOT_ENCRYPTED = "Replica is not encrypted"
     FAILOVER_ERROR = "Failover error"
     LEASE_PROBLEM = "Lease or watchdog problem"

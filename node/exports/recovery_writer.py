@@ -20,6 +20,7 @@ from lxdnode.node.errors import error_message
 from lxdnode.node.exports import format as backup_format
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.members.db import name_of
+from lxdnode.node.records.failover import HANDOVERS, pending_handover
 from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, STATUS, Instance, expand, local_instances
 from lxdnode.node.records.networks import PORTS
 from lxdnode.node.records.profiles import PROFILES
@@ -44,7 +45,7 @@ _DELAY = 0.5
 """Seconds between a change and the write, so that a sequence such as create and start causes only one."""
 _SLOT_TIMEOUT = 0.05
 """Seconds after which the next job starts although the previous one still runs, for example waiting for a lock."""
-_TABLES = (INSTANCES, STATUS, SNAPSHOTS, PORTS, PROFILES, POOLS, VOLUMES, VOLUME_SNAPSHOTS)
+_TABLES = (INSTANCES, STATUS, SNAPSHOTS, PORTS, PROFILES, POOLS, VOLUMES, VOLUME_SNAPSHOTS, HANDOVERS)
 _Job = tuple[Callable[[str], Awaitable[None]], str]
 """A function that writes recovery files, and the ID of its instance or pool."""
 _Records = dict[HostVolume, tuple[Volume, VolumeSnapshot | None]]
@@ -94,7 +95,7 @@ class RecoveryWriter:
 
     def _jobs_for(self, table: str, group: str, id: str) -> Iterator[_Job]:
         view, instances = self._node.store.view(), []
-        if table in (INSTANCES.name, STATUS.name, SNAPSHOTS.name):
+        if table in (INSTANCES.name, STATUS.name, SNAPSHOTS.name, HANDOVERS.name):
             instances = [group or id]
         elif table == PORTS.name:
             instances = [id.partition("/")[0]]
@@ -153,7 +154,8 @@ class RecoveryWriter:
         pool, location = view.get_by_name(POOLS, instance.pool)[1], name_of(view, self._node.member)
         text = await backup_format.write_config(view, expand(view, id), snapshots, pool, location)
         async with self._node.locks.hold_briefly(id):  # Otherwise the volume could be renamed or unmounted.
-            if self._local_instance(id) == instance:  # After a change, this job is due again.
+            # After a change, this job is due again. A write during a handover would follow the last replication.
+            if self._local_instance(id) == instance and not pending_handover(self._node.store.view(), id):
                 path = self._storage.instance_path(instance.pool, instance.qualified_name)
                 # A file in the bare mount point would prevent the volume's release.
                 if not isinstance(self._storage.driver(instance.pool), MountingDriver) or path.is_mount():

@@ -10,6 +10,7 @@ import functools
 import hashlib
 import math
 from collections.abc import Iterable
+from typing import Literal
 
 import msgspec
 
@@ -24,6 +25,20 @@ _TOLERATED_DURATION = 120
 """Seconds up to which slow replications may lengthen the interval without making the replica late."""
 
 
+class Problem(msgspec.Struct, frozen=True, array_like=True):
+    """Why the transfers of a group fail.
+
+    Attributes:
+        member: ID of the standby that has refused them, or 0.
+        detail: For `no room`, the pool's name. For `too large`, a clause that names the volume. The text of any other
+            error is left to the findings, because it can name paths of the hosts.
+    """
+
+    cause: Literal["no room", "too large", "error"]
+    member: int = 0
+    detail: str = ""
+
+
 class Report(msgspec.Struct, frozen=True):
     """What a member tells the others about the replication of its instances.
 
@@ -32,11 +47,13 @@ class Report(msgspec.Struct, frozen=True):
         confirmed: By `key_of`, the latest Unix time at which a replica lacked no write.
         durations: By instance ID, the seconds of the latest replication, if it took longer than the interval. One that
             is still running counts up to its latest progress.
+        problems: By instance ID, why its transfers fail. Like `durations`, it names only a group's first instance.
     """
 
     since: float = math.inf
     confirmed: dict[bytes, int] = {}
     durations: dict[str, int] = {}
+    problems: dict[str, Problem] = {}
 
     def current_at(self, replicas: Iterable[Replica]) -> float:
         """Return the Unix time up to which all of some replicas are known to have all writes, or 0 if any is empty."""

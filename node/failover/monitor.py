@@ -11,7 +11,7 @@ import structlog
 import trio
 
 from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.failover import copies, db, handover
+from lxdnode.node.failover import copies, db, full_pools, handover
 from lxdnode.node.failover.targets import choose_target, why_left_behind
 from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.fencing import lease_db
@@ -25,6 +25,7 @@ from lxdnode.node.records.failover import (
     FAILING_OVER,
     HANDOVERS,
     LEASES,
+    Handover,
     Lease,
     pending_handover,
 )
@@ -40,7 +41,7 @@ _POLL_INTERVAL = 0.5
 _OUTAGE = 10.0
 """Seconds without quorum after which its return counts as a cold start. An election is much shorter."""
 _HANDOVER_RETRY = 30.0
-"""Seconds between attempts to take an instance from a failed pool."""
+"""Seconds between attempts to take an instance from a failed or full pool."""
 
 
 class ColdStart:
@@ -87,7 +88,7 @@ async def run(node: Node, raft: RaftNode) -> None:
                 if raft.is_leader:
                     await _step(node, view, due, cold_start)
                     await _abort_stranded_handovers(node)
-                    await _leave_failed_pools(node, attempts)
+                    await _leave_unusable_pools(node, attempts)
             except NodeError as error:  # Leadership or quorum was lost. The next leader continues.
                 logger.info("failed to update a lease", error=str(error))
             except Exception as error:  # Restarting the task would restart the expiry timers.
@@ -196,8 +197,8 @@ def _is_back(node: Node, member: int) -> bool:
     return lease is not None and lease.state == "active" and member in node.members.reachable()
 
 
-async def _leave_failed_pools(node: Node, attempts: dict[str, float]) -> None:
-    """Request the handover of each protected instance whose pool has failed.
+async def _leave_unusable_pools(node: Node, attempts: dict[str, float]) -> None:
+    """Request the handover of each protected instance whose pool has failed, or that cannot serve on its full pool.
 
     Args:
         attempts: The time of each recent request, by instance ID. It is updated.
@@ -207,12 +208,27 @@ async def _leave_failed_pools(node: Node, attempts: dict[str, float]) -> None:
         del attempts[id]
     for key, lease in node.store.view().all(LEASES):
         member = int(key)
-        for id in lease.containers if lease.state == "active" and node.members.failed_pools(member) else ():
+        has_full_pool = any(space.is_full for space in node.members.pool_space(member).values())
+        is_affected = lease.state == "active" and (has_full_pool or node.members.failed_pools(member))
+        for id in lease.containers if is_affected else ():
             view = node.store.view()
             if id in attempts or pending_handover(view, id) or db.handover_obstacle(view, id, member):
                 continue
-            if pool := failover_policy.failed_pool(expand(view, id), node.members, member):
-                attempts[id] = now
-                with suppress(Invalid):  # The instance's status says why no member can take it.
-                    planned = handover.plan(node, id, f'its storage pool "{pool}" had failed', accepts_loss=True)
+            with suppress(Invalid):  # The instance's status says why no member can take it.
+                if planned := _plan_departure(node, expand(view, id)):
+                    attempts[id] = now
                     await handover.request(node, id, planned, "leader")
+
+
+def _plan_departure(node: Node, instance: Expanded) -> Handover | None:
+    """Return the handover that the state of an instance's pools calls for, or None. Raises Invalid."""
+    view = node.store.view()
+    if pool := failover_policy.failed_pool(instance, node.members, instance.record.member):
+        return handover.plan(node, instance.id, f'its storage pool "{pool}" had failed', accepts_loss=True)
+    pool = full_pools.full_pool(instance, node.members)
+    if not (pool and full_pools.situation_of(view, instance).calls_for_handover):
+        return None
+    planned = handover.plan(node, instance.id, f'its storage pool "{pool}" was full', accepts_loss=False)
+    if full_pools.pool_without_room(groups.of(view, instance), node.members, planned.target):
+        return None
+    return msgspec.structs.replace(planned, full_pool=pool)

@@ -328,14 +328,23 @@ def is_wanted_as_standby(view: View, id: str, member: int) -> bool:
     return not has_standby or _is_configured_standby(view, id, member)
 
 
-def common_copies(view: View, id: str) -> list[Copy]:
-    """Return the copies from before a volume's failover that its member keeps for a future standby."""
+def common_bases(view: View, id: str) -> dict[int, list[Copy]]:
+    """Return, by member ID, the copies from before a volume's failover from which a future standby can catch up."""
     replicas = replicas_of(view, id).items()
     bases = [(member, replica) for member, replica in replicas if replica.serves_failover and replica.is_outdated]
     for table, member, _key, left in divergences(view):
         if table is DIVERGENCES and id in left.common:
             bases.append((member, left.common[id]))
-    return [copy for member, base in bases if is_wanted_as_standby(view, id, member) for copy in base.copies]
+    copies: dict[int, list[Copy]] = {}
+    for member, base in bases:
+        if base.copies and is_wanted_as_standby(view, id, member):
+            copies.setdefault(member, []).extend(base.copies)
+    return copies
+
+
+def common_copies(view: View, id: str) -> list[Copy]:
+    """Return all copies of `common_bases`. The volume's member keeps them as the parents of the next transfer."""
+    return [copy for copies in common_bases(view, id).values() for copy in copies]
 
 
 def exchange_roles(tx: Tx, id: str, source: int, target: int) -> bool:

@@ -13,11 +13,14 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, as
 from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
+from typing import Any
 
 import msgspec
 import structlog
 import trio
 
+from lxdnode.drivers.config import parse_size
+from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import registry, rsync
 from lxdnode.drivers.storage.base import BACKUP_YAML, Kind, Volume
 from lxdnode.drivers.storage.replicas import Captured, Replicas
@@ -26,21 +29,24 @@ from lxdnode.node.failover import freshness, replica_db, status
 from lxdnode.node.failover.change_detection import ChangeDetector
 from lxdnode.node.failover.replica_db import Transfer
 from lxdnode.node.failover.standby_choice import choose_standby
-from lxdnode.node.http.connection import ConnectionBroken
+from lxdnode.node.http.connection import ConnectionBroken, HttpResponse
 from lxdnode.node.instances import failover_policy, intents
 from lxdnode.node.instances.lifecycle.inflight import Sender
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
+from lxdnode.node.instances.volumes.volume_layout import root_quota
 from lxdnode.node.machinery.locks import Action, Effect
 from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations import turns
 from lxdnode.node.operations.cancellation import interruptible
+from lxdnode.node.projects.keys import PROJECT_KEYS, REPLICA_SIZE_RATIO
 from lxdnode.node.records.failover import REPLICAS, Copy, Replica, VolumeRef, has_diverged, replicas_of
 from lxdnode.node.records.instances import INSTANCES, Expanded, check_created, expand
+from lxdnode.node.records.projects import find_project
 from lxdnode.node.state import Node
-from lxdnode.node.storage import deletions
+from lxdnode.node.storage import deletions, volumes_db
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.retirement import original_of
 from lxdnode.node.store.tables import View
@@ -55,6 +61,10 @@ _VERIFY_AFTER = 300.0
 """Seconds after which the standby of an unchanged instance is asked whether it could still start the replica."""
 _MAX_REJECTIONS = 2
 """The number of a volume's increments that a standby may reject in a row, before it gets the whole volume."""
+_REPORTED_FAILURES = 2
+"""The number of a group's replications that must fail in a row to end its status `Protected`, unless one is refused."""
+_PAUSE_FACTOR, _MAX_PAUSE = 10, 3600.0
+"""A refused transfer is repeated after this many times its duration, but after at most that many seconds."""
 _CONFLICTS = (Effect.REPLACES_FILES, Effect.SNAPSHOTS)
 """Actions with these effects abort the transfer, which ZFS would wait for."""
 
@@ -71,6 +81,14 @@ class _Rejected(NodeError):
         self.volume = volume
 
 
+class _Refused(NodeError):
+    """The standby has stopped a transfer because of its size."""
+
+    def __init__(self, problem: freshness.Problem, message: str) -> None:
+        super().__init__(message)
+        self.problem = problem
+
+
 class ReplicaRequest(msgspec.Struct):
     """Request from the member of a group, asking the standby to update its replicas.
 
@@ -78,11 +96,13 @@ class ReplicaRequest(msgspec.Struct):
         replicas: What the standby has afterwards, by volume ID.
         parents: The names of the copies that it must fetch, each with the name of its parent or "". Without any, it
             only checks that it could start the replicas.
+        max_sizes: By volume ID, the bytes that each copy may take. A volume without a `size` has no entry.
     """
 
     transfer: Transfer
     replicas: dict[str, Replica]
     parents: dict[str, str]
+    max_sizes: dict[str, int] = {}
 
     @property
     def taken_at(self) -> float:
@@ -101,6 +121,10 @@ class _Progress:
         started: When the running replication began, on trio's clock, or infinity.
         verified: When the standby last confirmed that it has the replicas, on trio's clock.
         duration: As in `freshness.Report`, whatever its length.
+        failures: The number of the latest replications that have failed in a row.
+        refusal: The error of the latest transfer, if the standby has refused it.
+        retry_at: When that transfer is worth repeating although nothing has changed, on trio's clock.
+        lacking_room: By member ID, the pool that had no room for a transfer, and its free bytes before that transfer.
     """
 
     confirmed: dict[bytes, int] = field(default_factory=dict)
@@ -109,6 +133,22 @@ class _Progress:
     started: float = math.inf
     verified: float = -math.inf
     duration: float = 0.0
+    failures: int = 0
+    refusal: _Refused | None = None
+    retry_at: float = 0.0
+    lacking_room: dict[int, tuple[str, int]] = field(default_factory=dict)
+
+    @property
+    def problem(self) -> freshness.Problem | None:
+        """What the other members are told about failures, or None."""
+        if self.refusal:
+            return self.refusal.problem
+        return freshness.Problem("error") if self.failures >= _REPORTED_FAILURES else None
+
+    def succeed(self) -> None:
+        """Note that the replicas have been found or made current."""
+        self.failures = 0
+        self.refusal = None
 
 
 @dataclass
@@ -188,7 +228,8 @@ class Replication:
             confirmed |= progress.confirmed
             if progress.duration > progress.interval:
                 durations[id] = math.ceil(progress.duration)
-        return msgspec.msgpack.encode(freshness.Report(since, confirmed, durations))
+        problems = {id: problem for id, progress in self._progress.items() if (problem := progress.problem)}
+        return msgspec.msgpack.encode(freshness.Report(since, confirmed, durations, problems))
 
     def forget_progress(self, id: str) -> None:
         """Stop reporting on an instance that is no longer the first of a replicated group."""
@@ -209,9 +250,19 @@ class Replication:
 
     async def refresh(self, id: str) -> None:
         """Like `replicate`, but only confirm the replicas if the group has not changed. That locks nothing."""
-        view = self._node.store.view()
         group = self._group(id)
         progress = self._progress[group[0].id]
+        try:
+            await self._refresh(id, group, progress)
+        except (Unavailable, Interrupted):  # The status has its own words for an offline standby.
+            raise
+        except (NodeError, DriverError, OSError):
+            progress.failures += 1
+            raise
+        progress.succeed()
+
+    async def _refresh(self, id: str, group: list[Expanded], progress: _Progress) -> None:
+        view = self._node.store.view()
         progress.interval = status.interval(group)
         volumes = self._volumes(group)
         if not volumes:  # The status says why.
@@ -221,11 +272,12 @@ class Replication:
         replicas = {volume: view.get(REPLICAS, str(standby), volume) or Replica() for volume in volumes}
         keys = set(map(freshness.key_of, replicas.values()))
         now = time.time()
-        if progress.outdated == keys or not self._have_all_parts(view, replicas):
-            await self.replicate(id)
-            return
-        if not await self._have_all_writes(replicas):
+        is_incomplete = progress.outdated == keys or not self._have_all_parts(view, replicas)
+        if not (is_incomplete or await self._have_all_writes(replicas)):
             progress.outdated = keys  # The retries for an offline standby need not ask again.
+            is_incomplete = True
+        if is_incomplete:
+            self._check_worth_repeating(group, leading, progress)
             await self.replicate(id)
             return
         progress.confirmed = dict.fromkeys(keys, int(now))
@@ -233,8 +285,28 @@ class Replication:
         has_obstacle = any(replica.obstacle for replica in replicas.values())
         is_due = has_obstacle or trio.current_time() - progress.verified > _VERIFY_AFTER
         is_reachable = standby in self._node.members.reachable()
-        if (is_due and is_reachable) or choose_standby(self._node, group, leading) != standby:
+        if (is_due and is_reachable) or self._choose_standby(group, leading) != standby:
             await self.replicate(id, replicas)
+
+    def _choose_standby(self, group: Sequence[Expanded], leading: str) -> int:
+        return choose_standby(self._node, group, leading, self._refusing(self._progress[group[0].id]))
+
+    def _refusing(self, progress: _Progress) -> set[int]:
+        """Return the IDs of the members that had no room for a group's transfer, and have gained no space since."""
+        refusing = set()
+        for member, (pool, free) in progress.lacking_room.items():
+            space = self._node.members.pool_space(member).get(pool)
+            if space is None or space.free <= free + space.reserve // 4:
+                refusing.add(member)
+        return refusing
+
+    def _check_worth_repeating(self, group: Sequence[Expanded], leading: str, progress: _Progress) -> None:
+        """Raise the refusal of a group's last transfer, if another one would probably load the network in vain."""
+        if progress.refusal is None or trio.current_time() >= progress.retry_at:
+            return
+        is_too_large = progress.refusal.problem.cause == "too large"
+        if is_too_large or self._choose_standby(group, leading) in self._refusing(progress):
+            raise NodeError(str(progress.refusal))
 
     def _have_all_parts(self, view: View, replicas: Mapping[str, Replica]) -> bool:
         """Return whether replicas, by volume ID, are current, and have exactly the present snapshots and names."""
@@ -291,6 +363,7 @@ class Replication:
                         project = expand(node.store.view(), id).project
                         async with self._queue.turn(project, is_tenant=turns.is_tenant(node.store.view(), project)):
                             taken_at = await turns.restartable(attempt)
+                        progress.succeed()
                         progress.verified = trio.current_time()
                         progress.duration = progress.verified - progress.started
                         return taken_at
@@ -310,7 +383,7 @@ class Replication:
         node = self._node
         await node.store.confirm()
         group = self._unchanged_group(instances, volumes)
-        standby = choose_standby(node, group, replica_db.leading_volume(node.store.view(), volumes))
+        standby = self._choose_standby(group, replica_db.leading_volume(node.store.view(), volumes))
         transfer = Transfer(node.member, standby, instances)
         await self._assign_standby(transfer, volumes)
         if standby not in node.members.reachable():
@@ -330,12 +403,30 @@ class Replication:
             for id in instances:
                 sending.enter_context(node.locks.session(id, _CONFLICTS))
             try:
-                await self._request(request)
+                await self._request_noting_refusal(request)
             except Unavailable as error:  # That would be retried without a backoff, each time with a new capture.
                 raise NodeError(str(error)) if standby in node.members.reachable() else error from None
             await self._prune(request.replicas)
             return request.taken_at
         raise Interrupted("The transfer was aborted for another operation on the instance")
+
+    async def _request_noting_refusal(self, request: ReplicaRequest) -> None:
+        """Like `_request`, but remember a refusal for the status and for the next choice of a standby."""
+        standby = request.transfer.standby
+        progress = self._progress[request.transfer.instances[0]]
+        spaces = self._node.members.pool_space(standby)
+        started = trio.current_time()
+        progress.lacking_room.pop(standby, None)
+        try:
+            await self._request(request)
+        except _Refused as refusal:
+            now = trio.current_time()
+            progress.refusal = _Refused(refusal.problem, str(refusal))  # This keeps no traceback alive.
+            progress.retry_at = now + min((now - started) * _PAUSE_FACTOR, _MAX_PAUSE)
+            if refusal.problem.cause == "no room":
+                pool = refusal.problem.detail
+                progress.lacking_room[standby] = pool, spaces[pool].free if pool in spaces else 0
+            raise
 
     def _unchanged_group(self, instances: Sequence[str], volumes: list[str]) -> list[Expanded]:
         """Return the instances with some IDs, or raise Interrupted unless they still replicate `volumes`."""
@@ -429,7 +520,24 @@ class Replication:
             taken_at = time.time()
             for id, own in copies.items():
                 await self._capture_copy(id, own[-1])
-        return ReplicaRequest(transfer, {id: Replica(tuple(own), taken_at) for id, own in copies.items()}, parents)
+        replicas = {id: Replica(tuple(own), taken_at) for id, own in copies.items()}
+        max_sizes = {id: size for id, own in copies.items() if (size := await self._max_size(own[-1].volume))}
+        return ReplicaRequest(transfer, replicas, parents, max_sizes)
+
+    async def _max_size(self, volume: VolumeRef) -> int:
+        """Return the bytes that each copy of a volume may take on another member, or 0 if there is no limit."""
+        view = self._node.store.view()
+        if volume.kind is Kind.CONTAINER:
+            instance = expand(view, volume.id)
+            project, size = instance.project, root_quota(instance)
+        else:
+            record = volumes_db.locate(view, volume.id)[1]
+            project, size = record.project, parse_size(record.config.get("size", ""))
+        if not size:
+            return 0
+        settings = find_project(view, project)
+        ratio = int(PROJECT_KEYS.value(settings.config if settings else {}, REPLICA_SIZE_RATIO))
+        return ratio * (size + await replicas_in(self._storage, volume.pool).uncharged_size(volume.on_host))
 
     async def _plan_copies(self, id: str, previous: Replica) -> tuple[list[Copy], dict[str, str]]:
         """Return the copies of a volume's next replica, and the `parents` of the request for it."""
@@ -472,12 +580,26 @@ class Replication:
                 del self._offers[id]
         if response is None:
             raise Unavailable(lost)
+        if response.status in (HTTPStatus.INSUFFICIENT_STORAGE, HTTPStatus.REQUEST_ENTITY_TOO_LARGE):
+            raise self._refusal(transfer, response)
         try:
             await offer.sender.check(response)
         except NodeError as error:
             if response.status == HTTPStatus.PRECONDITION_FAILED and offer.streamed:
                 raise _Rejected(offer.streamed, str(error)) from None
             raise
+
+    def _refusal(self, transfer: Transfer, response: HttpResponse) -> _Refused:
+        """Return the error for a standby's response that it has no room for a copy, or that the copy is too large."""
+        view = self._node.store.view()
+        detail = response.decode(dict[str, Any])["error"]
+        if response.status == HTTPStatus.INSUFFICIENT_STORAGE:
+            problem = freshness.Problem("no room", transfer.standby, detail)
+            message = f'Storage pool "{detail}" on {name_of(view, transfer.standby)} has no room for the data'
+            return _Refused(problem, f"{message}. Free space there, or choose another member")
+        problem = freshness.Problem("too large", transfer.standby, detail)
+        remedy = f"Delete such files, or have an administrator raise the project's {REPLICA_SIZE_RATIO}"
+        return _Refused(problem, f"Cannot transfer the data, because {detail}. {remedy}")
 
     async def stream(self, id: str, name: str) -> AsyncGenerator[bytes, None]:
         """Yield the stream of a volume's copy that the standby has been asked to fetch."""
@@ -532,6 +654,9 @@ class Replication:
     async def is_unchanged(self, volume: VolumeRef, name: str) -> bool:
         """Return whether a volume has the same files as its parent copy `name`."""
         driver = self._storage.driver(volume.pool)
+        # After a handover this spares reading all the data twice, while the instance waits for its protection.
+        if await replicas_in(self._storage, volume.pool).unchanged([Captured(SENT + volume.id, name, volume.on_host)]):
+            return True
         ignored = (BACKUP_YAML,) if volume.kind is Kind.CONTAINER else ()
         async with (
             self._parents_locked([volume.id]),

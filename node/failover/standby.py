@@ -3,7 +3,7 @@
 import errno
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, aclosing
 from functools import partial
 from pathlib import Path
 
@@ -16,14 +16,23 @@ from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
-from lxdnode.node.errors import NodeError, PreconditionFailed, Unavailable
+from lxdnode.node.errors import NodeError, NoSpace, PreconditionFailed, Unavailable, error_message
 from lxdnode.node.failover import db, replica_db
+from lxdnode.node.failover.intake import Arrival, Intake
 from lxdnode.node.failover.replication import PATH, SENT, ReplicaRequest, pools_of, prune_all, prune_set, replicas_in
 from lxdnode.node.history.queries import REPLICATION
 from lxdnode.node.instances import intents
 from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.members.db import name_of
-from lxdnode.node.records.failover import REPLICAS, Copy, Replica, VolumeRef, has_diverged, set_replica
+from lxdnode.node.records.failover import (
+    REPLICAS,
+    Copy,
+    Replica,
+    VolumeRef,
+    has_diverged,
+    pending_handover,
+    set_replica,
+)
 from lxdnode.node.records.instances import Expanded, expand
 from lxdnode.node.records.storage import POOLS, volume_prefix
 from lxdnode.node.state import Node
@@ -45,6 +54,7 @@ class Standby:
     def __init__(self, node: Node, storage: Storage) -> None:
         self._node = node
         self._storage = storage
+        self._intake = Intake()
 
     def locked(self, ids: Iterable[str]) -> AbstractAsyncContextManager[None]:
         """Lock this member's replicas of some volumes."""
@@ -57,6 +67,8 @@ class Standby:
 
         Raises:
             PreconditionFailed: An incremental stream could not be applied to its parent.
+            NoSpace: A pool has no room for the copies.
+            TooLarge: A copy exceeds its maximum size.
         """
         node = self._node
         transfer = request.transfer
@@ -64,7 +76,7 @@ class Standby:
         async def fetch_all() -> bool:
             for id, replica in request.replicas.items():
                 for copy in (copy for copy in replica.copies if copy.name in request.parents):
-                    await self._fetch(transfer.owner, id, copy, request.parents[copy.name])
+                    await self._fetch(request, id, copy)
             return True
 
         def is_lost() -> bool:
@@ -78,13 +90,29 @@ class Standby:
             if replicas == previous:
                 return
             is_offline = partial(node.peers.wait_offline, transfer.owner)
-            if not await run_until(fetch_all, is_offline, partial(node.log.wait_until, is_lost)):
-                raise Unavailable("The instance's member is offline, or no longer has the instance")
+            try:
+                if not await run_until(fetch_all, is_offline, partial(node.log.wait_until, is_lost)):
+                    raise Unavailable("The instance's member is offline, or no longer has the instance")
+            except (Exception, trio.Cancelled):  # The owner aborts a transfer by closing its connection.
+                with trio.CancelScope(shield=True):
+                    await self._delete_unrecorded(request, previous)
+                raise
             await self._transact(partial(_replace, request=request, old=previous, new=replicas))
             await node.watermark.advance()
             for id, replica in replicas.items():
                 pools = pools_of(node.store.view(), previous[id], replica)
                 await prune_set(self._storage, RECEIVED + id, pools, replica.copies, deletions.Replaced())
+
+    async def _delete_unrecorded(self, request: ReplicaRequest, previous: Mapping[str, Replica]) -> None:
+        """Free the space of a failed transfer. The next one may be far off, or go to another member."""
+        try:
+            for id, replica in previous.items() if request.parents else ():
+                pools = pools_of(self._node.store.view(), request.replicas[id])
+                await prune_set(self._storage, RECEIVED + id, pools, replica.copies, deletions.Scratch())
+                for pool in pools:  # Otherwise btrfs begins to free the space up to 30 seconds later.
+                    await replicas_in(self._storage, pool).flush()
+        except (NodeError, DriverError, OSError) as error:  # The transfer's own error matters more.
+            logger.warning("failed to delete the data of a failed transfer", error=error_message(error))
 
     async def _prepare(self, request: ReplicaRequest) -> dict[str, Replica]:
         """Check that the recorded copies are here, and delete any others. Return the records, by volume ID."""
@@ -134,18 +162,27 @@ class Standby:
                 return volume
         return None
 
-    async def _fetch(self, owner: int, id: str, copy: Copy, parent: str) -> None:
+    async def _fetch(self, request: ReplicaRequest, id: str, copy: Copy) -> None:
+        pool = copy.volume.pool
+        parent = request.parents[copy.name]
+        replicas = replicas_in(self._storage, pool)
+        is_arriving = request.transfer.move or pending_handover(self._node.store.view(), request.transfer.instances[0])
+        max_size = request.max_sizes.get(id, 0)
+        arrival = Arrival(self._storage.driver(pool), replicas, RECEIVED + id, copy, parent, max_size, not is_arriving)
         url = f"{PATH}/{id}?copy={copy.name}"
-        async with self._node.peers.exchange(owner, "GET", url) as exchange:
+        async with self._node.peers.exchange(request.transfer.owner, "GET", url) as exchange:
             if exchange.status != 200:
                 raise NodeError(f"The instance's member returned HTTP status {exchange.status} for {url}")
-            replicas = replicas_in(self._storage, copy.volume.pool)
             try:
-                await replicas.receive(RECEIVED + id, copy.name, parent, exchange.chunks())
-            except DriverError as error:
-                if parent and not any(words in str(error) for words in _LACK_OF_SPACE):
+                async with aclosing(self._intake.watch(arrival, exchange.chunks())) as chunks:
+                    await replicas.receive(RECEIVED + id, copy.name, parent, chunks)
+            except (DriverError, OSError) as error:
+                if any(words in str(error) for words in _LACK_OF_SPACE):
+                    raise NoSpace(pool) from error
+                if parent and isinstance(error, DriverError):
                     raise PreconditionFailed(str(error)) from error
                 raise
+        await self._intake.check_size(arrival)
 
     async def _names(self, id: str, pools: Iterable[str]) -> set[str]:
         return {name for pool in pools for name in await replicas_in(self._storage, pool).names(RECEIVED + id)}
@@ -213,6 +250,7 @@ class Standby:
                 reason = await self._reason_to_delete(id, replica)
                 volume = replica.copies[-1].volume.on_host if replica.copies else None
                 await prune_all(self._storage, RECEIVED + id, reason, volume=volume)
+                self._intake.forget(RECEIVED + id)
                 await self._transact(delete)
 
     async def _reason_to_delete(self, id: str, replica: Replica) -> deletions.Reason:

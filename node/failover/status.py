@@ -7,7 +7,7 @@ from datetime import datetime
 import msgspec
 
 from lxdnode.drivers.config import is_false
-from lxdnode.node.failover import db, freshness, replica_db
+from lxdnode.node.failover import db, freshness, full_pools, replica_db
 from lxdnode.node.failover.copies import DataCopy, diverged_data_of, startable
 from lxdnode.node.failover.replica_db import GroupReplica
 from lxdnode.node.instances import failover_policy, failures, groups
@@ -49,16 +49,25 @@ class LastFailover(msgspec.Struct):
     lost_since: datetime | None
 
 
+class FullPool(msgspec.Struct):
+    """A storage pool that lacks space on the cluster member `location`."""
+
+    name: str
+    location: str
+
+
 class FailoverStatus(msgspec.Struct):
     """The protection of an instance that has `cluster.failover=true`.
 
     Attributes:
-        status: `Protected`, `Degraded` if its replica is late, `Unprotected` or `Failing over`. One that would fail
-            over, but does not serve where it is, is `Down`, `Restarting` or `Unhealthy`.
+        status: `Protected`, `Degraded`, `Unprotected` or `Failing over`. It is `Degraded` if its replica is late, its
+            transfers fail or a pool is full. One that would fail over, but does not serve where it is, is `Down`,
+            `Restarting` or `Unhealthy`.
         message: Why it is not `Protected`, or that slow transfers lengthen its interval.
         group: The other instances that share local volumes with it, and so fail over with it.
         standby: The member that has or receives the replica. It is "" on shared storage.
         unencrypted_pool: A pool that is encrypted on the instance's member, but not on the standby, or "".
+        full_pool: The pool that is full on its member, or else has no room on its standby. Null if there is none.
         replica_taken_at: When the newest complete replica was last known to have all writes, or null. It advances
             without a transfer while the instance does not change.
         replica_age: Seconds since then: the writes that a failover would lose now.
@@ -79,6 +88,7 @@ class FailoverStatus(msgspec.Struct):
     group: list[str] = []
     standby: str = ""
     unencrypted_pool: str = ""
+    full_pool: FullPool | None = None
     replica_taken_at: datetime | None = None
     replica_age: int | None = None
     replica_interval: int | None = None
@@ -115,8 +125,9 @@ def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatu
     if standby := complete[0].member if complete else _future_standby(view, group):
         status.standby = name_of(view, standby)
         status.unencrypted_pool = failover_policy.unencrypted_pool(view, group, standby)
+    report = freshness.report_of(members, owner)
     for found in complete[:1]:
-        _describe_replica(status, group, found, freshness.report_of(members, owner))
+        _describe_replica(status, group, found, report)
     if past := view.get(FAILOVERS, instance.id):
         lost_since = to_datetime(past.lost_since) if past.lost_since else None
         source = name_of(view, past.source)
@@ -124,22 +135,49 @@ def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatu
     status.diverged = diverged_data_of(view, instance.id, members)
     status.copies = startable(view, instance, members)
     failure = _failure(view, instance, members)
+    problem = next((report.problems[other.id] for other in group if other.id in report.problems), None)
+    status.full_pool = _full_pool(view, instance, members, standby, problem)
+    hindrance = _hindrance(status, problem)
     if progress := _progress(view, instance):
         status.status = "Failing over"
         status.message = progress
     elif reason := _why_unprotected(view, instance, complete, members):
         status.status = "Unprotected"
+        reason = f"{reason}, because {hindrance}" if reason == NO_REPLICA and hindrance else reason
         status.message = f"{failure}, but {reason}" if failure else reason
     elif failure:
         status.status = "Failing over"
         status.message = failure
-    elif status.replica_late:
-        status.status = "Degraded"
-        status.message = ", and ".join(
-            filter(None, (f"its replica is {status.replica_age} seconds old", status.message))
-        )
+    elif status.replica_late or hindrance:
+        status.status = "Unprotected" if problem and problem.cause == "too large" else "Degraded"
+        age = f"its replica is {status.replica_age} seconds old" if status.replica_late else ""
+        status.message = ", and ".join(filter(None, (age, hindrance or status.message)))
     _add_service_problem(status, *_service_problem(view, instance))
     return status
+
+
+def _full_pool(
+    view: View, instance: Expanded, members: Members, standby: int | None, problem: freshness.Problem | None
+) -> FullPool | None:
+    if pool := full_pools.full_pool(instance, members):
+        return FullPool(pool, name_of(view, instance.record.member))
+    if problem and problem.cause == "no room":
+        return FullPool(problem.detail, name_of(view, problem.member))
+    if standby and (pool := full_pools.pool_without_room(groups.of(view, instance), members, standby)):
+        return FullPool(pool, name_of(view, standby))
+    return None
+
+
+def _hindrance(status: FailoverStatus, problem: freshness.Problem | None) -> str:
+    """Describe the lack of space or the error that hinders an instance or its replication, or return ""."""
+    full = status.full_pool
+    if problem and problem.cause == "too large":
+        return problem.detail
+    if full and full.location == status.location:
+        return f'its storage pool "{full.name}" on {full.location} is full'
+    if full:
+        return f'the storage pool "{full.name}" on {full.location} has no room for its replica'
+    return "its transfers to the standby fail" if problem else ""
 
 
 def _future_standby(view: View, group: list[Expanded]) -> int | None:

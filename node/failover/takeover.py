@@ -11,9 +11,10 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import NodeError, Unavailable, error_message
-from lxdnode.node.failover import db, freshness, handover, replica_db, takeover_db
+from lxdnode.node.failover import db, freshness, full_pools, handover, replica_db, takeover_db
 from lxdnode.node.failover.differences import Differences
 from lxdnode.node.failover.diverged import DivergedData
+from lxdnode.node.failover.replication import replicas_in
 from lxdnode.node.failover.standby import Standby, missing_interface
 from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.addresses.maas.registration import Registration
@@ -163,11 +164,13 @@ class Takeovers:
     async def _commit(self, id: str, release: db.Release | None) -> None:
         view = self._node.store.view()
         instance = expand(view, id)
-        names = _qualified_names(groups.of(view, instance))
+        group = groups.of(view, instance)
+        names = _qualified_names(group)
         request = f"fail over instance {names} from {name_of(view, instance.record.member)}"
         report = freshness.report_of(self._node.members, instance.record.member)
         take_over = partial(takeover_db.take_over, id=id, host=self._instances.host, release=release, report=report)
-        await self._transact(take_over, request)
+        lacks_room = bool(full_pools.pool_without_room(group, self._node.members, self._node.member))
+        await self._transact(partial(take_over, lacks_room=lacks_room), request)
         logger.warning("taking over instance", instance=names)
 
     async def _create_volumes(self, takeover: Takeover) -> dict[str, Divergence]:
@@ -175,6 +178,8 @@ class Takeovers:
         view = self._node.store.view()
         all_volumes = by_volume(takeover.volumes).items()
         volumes = {id: parts for id, parts in all_volumes if failover_policy.is_replicated(view, parts[-1].pool)}
+        for pool in {parts[-1].pool for parts in volumes.values()}:
+            await replicas_in(self._storage, pool).make_way()
         if chosen := takeover_db.chosen_data(view, takeover.member, takeover.copy):
             await self._diverged.create_volumes((part for parts in volumes.values() for part in parts), chosen.values())
             return {}

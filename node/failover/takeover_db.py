@@ -167,7 +167,13 @@ def _final_replica_time(view: View, instance: Expanded, release: db.Release | No
 
 
 def take_over(
-    tx: Tx, id: str, host: instance_db.Host, release: db.Release | None = None, report: Report | None = None
+    tx: Tx,
+    id: str,
+    host: instance_db.Host,
+    release: db.Release | None = None,
+    report: Report | None = None,
+    *,
+    lacks_room: bool = False,
 ) -> None:
     """Make an instance's group and its volumes belong to the member at `host`, and record them as a `Takeover`.
 
@@ -177,6 +183,7 @@ def take_over(
     Args:
         release: The old member's confirmation. Without one, its lease must have expired.
         report: The old member's last one, which tells until when the replicas were current.
+        lacks_room: One of the group's pools has no more than its reserve free on the new member.
 
     Raises:
         NodeError: The instance's member is back, or an instance cannot be taken over.
@@ -188,7 +195,9 @@ def take_over(
     current_at = (report or Report()).current_at(plan.started.values())
     now = time.time()
     for instance in group:
-        _record_failover(tx, plan, instance, reasons[instance.id], now, 0.0 if plan.is_complete else current_at)
+        record = _next_failover(tx, plan, instance, reasons[instance.id], now, 0.0 if plan.is_complete else current_at)
+        tx.put(FAILOVERS, instance.id, msgspec.structs.replace(record, full_member=host.member if lacks_room else 0))
+        _end_handover(tx, instance)
     _keep_passed_over_replicas(tx, plan)
     if not plan.is_complete:
         _keep_newer_data(tx, plan)
@@ -203,7 +212,7 @@ def take_over(
     tx.put(TAKEOVERS, str(uuid.uuid4()), takeover)
 
 
-def _record_failover(tx: Tx, plan: _Plan, instance: Expanded, reason: str, at: float, lost_since: float) -> None:
+def _next_failover(tx: Tx, plan: _Plan, instance: Expanded, reason: str, at: float, lost_since: float) -> PastFailover:
     previous = tx.get(FAILOVERS, instance.id)
     tried = db.unstarted_on(tx, instance)
     record = PastFailover(
@@ -217,7 +226,12 @@ def _record_failover(tx: Tx, plan: _Plan, instance: Expanded, reason: str, at: f
     )
     if previous and tried and not lost_since:  # This continues the previous failover, whose loss must stay visible.
         record = msgspec.structs.replace(previous, count=record.count, at=record.at, tried=record.tried)
-    tx.put(FAILOVERS, instance.id, msgspec.structs.replace(record, copy=plan.choice))
+    return msgspec.structs.replace(record, copy=plan.choice)
+
+
+def _end_handover(tx: Tx, instance: Expanded) -> None:
+    if (handover := pending_handover(tx, instance.id)) and handover.full_pool:
+        instance_db.transition(tx, instance.id, STOPPED, left_full_pool=handover.full_pool)
     if tx.get(HANDOVERS, instance.id):
         tx.delete(HANDOVERS, instance.id)
 

@@ -7,6 +7,7 @@ import msgspec
 import trio
 
 from lxdnode.drivers.hardware import memory as host_memory
+from lxdnode.drivers.storage.usage import Space
 from lxdnode.node.members.db import members
 from lxdnode.node.records.members import Member, settings_of
 from lxdnode.node.records.schema_version import required_release
@@ -39,6 +40,8 @@ class Members:
         """Whether this member has protected instances, and has failed to renew their lease for a few seconds."""
         self.own_failed_pools: tuple[str, ...] = ()
         """Names of the pools on which this member cannot run instances."""
+        self.own_pool_space: dict[str, Space] = {}
+        """The space of this member's local pools, by name."""
         self.own_replication_report: Callable[[], bytes] = bytes
         """Returns this member's encoded `failover.freshness.Report`."""
         self._sent_replication_report = b""
@@ -61,7 +64,7 @@ class Members:
         self._store.log.report(local_report(None, self._own_flags(), self.own_replication_report()))
 
     def _own_flags(self) -> "_Flags":
-        return _Flags(self._is_stopping, self.lacks_lease, self.own_failed_pools)
+        return _Flags(self._is_stopping, self.lacks_lease, self.own_failed_pools, self.own_pool_space)
 
     def failed_pools(self, member: int) -> tuple[str, ...]:
         """Return the names of the pools that a member last reported as failed."""
@@ -69,6 +72,13 @@ class Members:
             return self.own_failed_pools
         report = self._store.log.reports().get(member)
         return _flags_decoder.decode(report).failed_pools if report else ()
+
+    def pool_space(self, member: int) -> Mapping[str, Space]:
+        """Return the space that a member last reported for its local pools, by name. It is a few seconds old."""
+        if member == self._store.member:
+            return self.own_pool_space
+        report = self._store.log.reports().get(member)
+        return _flags_decoder.decode(report).pool_space if report else {}
 
     def without_lease(self) -> set[int]:
         """Return the IDs of the members that report `lacks_lease`, for example because their disk is full."""
@@ -189,6 +199,7 @@ class _Flags(msgspec.Struct, frozen=True):
     stopping: bool = False
     lacks_lease: bool = False
     failed_pools: tuple[str, ...] = ()
+    pool_space: dict[str, Space] = {}
 
 
 _decoder = msgspec.msgpack.Decoder(DaemonVersion)

@@ -5,7 +5,7 @@ from contextlib import suppress
 from dataclasses import replace
 from ipaddress import IPv4Network, IPv6Network, ip_network
 
-from lxdnode.drivers.config import Key, Table, boolean, one_of, only_for, size, split_list, uint32
+from lxdnode.drivers.config import Key, Table, between, boolean, one_of, only_for, size, split_list, uint32
 from lxdnode.node.machinery.budgets import LOGS, RECORDS
 from lxdnode.node.records.projects import IMAGES_FEATURE, NETWORKS_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE
 from lxdnode.node.settings.keys import SERVER_KEYS, TRASH_RETENTION
@@ -13,6 +13,7 @@ from lxdnode.node.settings.keys import SERVER_KEYS, TRASH_RETENTION
 FEATURES = (IMAGES_FEATURE, PROFILES_FEATURE, VOLUMES_FEATURE)
 """The `features.*` keys that are enabled in a new project, unless the request sets them."""
 
+REPLICA_SIZE_RATIO = "limits.replica_size_ratio"
 RESTRICTED_NETWORKS = 10
 """The default of `limits.networks` in a restricted project. Each overlay costs every member a process."""
 
@@ -108,6 +109,12 @@ PROJECT_KEYS = Table(
             size,
             extension="projects_limits_disk_pool",
             doc="Maximum sum of the `size` of root disks and custom volumes in the named pool. 0 also hides the pool",
+        ),
+        Key(
+            REPLICA_SIZE_RATIO,
+            between("ratio", 1, 1_000_000),
+            "3",
+            doc="How many times its `size` a volume may take on its standby, where clones and compressed files expand",
         ),
         Key("limits.instances", uint32, extension="projects_limits_instances", doc="Maximum number of instances"),
         Key("limits.memory", size, extension="projects_limits", doc="Maximum sum of the instances' `limits.memory`"),

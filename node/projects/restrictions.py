@@ -222,7 +222,7 @@ KEY_RULES = {
         volatile.*.uuid volatile.*.last_state.created volatile.*.last_state.mtu volatile.*.last_state.vf.id
         volatile.*.last_state.vf.parent volatile.*.last_state.vf.spoofcheck volatile.*.last_state.vf.vlan
         volatile.idmap.base volatile.idmap.next volatile.last_state.idmap volatile.last_state.power
-        volatile.cluster.group volatile.container.oci volatile.last_state.exit_status
+        volatile.cluster.group volatile.container.oci volatile.last_state.exit_status volatile.left_full_pool
         volatile.last_state.ready volatile.uuid volatile.*.host_name volatile.*.hwaddr volatile.*.name
         """,
     ),

@@ -68,6 +68,7 @@ class Handover(Record, frozen=True):
         copy: What an administrator has chosen to start for lack of a replica: `OLD_REPLICA`, the key of the target's
             diverged data, or "". It then waits for the lease to expire.
         volumes: IDs of the instance's replicated volumes at the time of the request.
+        full_pool: The name of the pool that the instance leaves by itself because it is full, or "".
     """
 
     token: str
@@ -78,6 +79,7 @@ class Handover(Record, frozen=True):
     error: str = ""
     copy: str = ""
     volumes: tuple[str, ...] = ()
+    full_pool: str = ""
 
 
 class PastFailover(Record, frozen=True):
@@ -91,6 +93,7 @@ class PastFailover(Record, frozen=True):
         last_used_at: That of the instance's status at the takeover. While they are equal, it has not started since.
         tried: IDs of the members that have taken the instance over since its last start.
         copy: That of its handover.
+        full_member: ID of the new member if one of the instance's pools had no room there at the time, or 0.
     """
 
     count: int
@@ -101,6 +104,7 @@ class PastFailover(Record, frozen=True):
     last_used_at: float
     tried: tuple[int, ...]
     copy: str = ""
+    full_member: int = 0
 
 
 class VolumeRef(Record, frozen=True):

@@ -41,6 +41,7 @@ UNPRIVILEGED_ONLY = "LXD_UNPRIVILEGED_ONLY"
 """Daemon environment variable that, if `true`, requires every container to use a user namespace."""
 
 FAILOVER, FAILOVER_INTERVAL, FAILOVER_STANDBY = (f"cluster.failover{part}" for part in ("", ".interval", ".standby"))
+LEFT_FULL_POOL = "volatile.left_full_pool"
 CLUSTER_GROUP = "volatile.cluster.group"
 PLACEMENT_GROUP = "placement.group"
 START_PROTECTION = "security.protection.start"
@@ -450,6 +451,7 @@ INSTANCE_KEYS = Table(
         Key("volatile.last_state.idmap", doc="ID map by which the root file system is shifted on disk, as JSON"),
         Key("volatile.last_state.power", doc="Last known power state of the instance"),
         Key("volatile.last_state.ready", doc="Whether the guest has reported through devlxd that it is ready"),
+        Key(LEFT_FULL_POOL, doc="Full pool from which the instance was handed over. Unset it to allow that again"),
         Key("volatile.unfinished_restore", doc="Off-site backup whose restore was interrupted. It prevents a start"),
         Key("volatile.uuid", _uuid, doc="Unique ID of the instance. A copy gets a new one"),
         Key("volatile.uuid.generation", doc="VM generation ID. A copy or a restore gives it a new value"),

@@ -31,6 +31,7 @@ from lxdnode.node.state import Node
 from lxdnode.node.storage import backup_db, deletions, disks, transfer, volumes_db
 from lxdnode.node.storage.daemon_storage import DaemonStorage
 from lxdnode.node.storage.deletions import Reason, Scratch
+from lxdnode.node.storage.free_space import FreeSpace
 from lxdnode.node.storage.image_volumes import ImageVolumes
 from lxdnode.node.storage.import_checks import CheckpointValidator
 from lxdnode.node.storage.instance_snapshots import SnapshotVolumes, instance_volumes
@@ -63,6 +64,7 @@ class Storage(Pools):
         self.copies = VolumeCopies(node, self, self.volumes)
         self.migrations = VolumeMigrations(node, self.volumes.snapshots, self.copies)
         self.usage_monitor = UsageMonitor(self.mounted_drivers)
+        self.free_space = FreeSpace(node, self)
         self.health = PoolHealth(node, self)
         self.shared = SharedPools(node, self)
         self._image_volumes = ImageVolumes(node, self, images, self.volumes)

@@ -1,6 +1,8 @@
 """A cluster with failover, the death and return of its hosts, and an observer that detects two running copies."""
 
+import json
 import shutil
+import subprocess
 import threading
 import time
 from collections.abc import Iterator
@@ -12,7 +14,7 @@ from lxdnode.drivers.fence.control import Fence
 from lxdnode.drivers.linux import cgroup
 from tests.harness.daemons import ApiError, Cluster, Daemon, processes_of, within
 from tests.harness.power import cut_power
-from tests.harness.servers import BRIDGE, PROFILE
+from tests.harness.servers import BRIDGE, PROFILE, host_of
 
 THRESHOLD = 5
 """The shortest `cluster.healing_threshold`."""
@@ -145,6 +147,21 @@ def wait_running(member: Daemon, name: str, *, not_on: Daemon | None = None) -> 
         return str(instance["location"])
 
     return str(within(FAILOVER_TIMEOUT, f"{name} runs", location))
+
+
+def findings_of(member: Daemon) -> list[dict[str, Any]]:
+    """Return what a member's checks find now."""
+    return list(json.loads(member.command("doctor", "--format", "json", check=False).stdout)["findings"])
+
+
+def received_bytes(cluster: Cluster) -> int:
+    """Return the bytes that the hosts of all members have received from the network so far."""
+    total = 0
+    for host in map(host_of, cluster.members):
+        links = json.loads(subprocess.check_output([*host.enter, "ip", "-json", "-statistics", "address"]))
+        own = (link for link in links if any(address["local"] == host.address for address in link["addr_info"]))
+        total += sum(link["stats64"]["rx"]["bytes"] for link in own)
+    return total
 
 
 def fence_processes(member: Daemon) -> list[int]:

@@ -91,6 +91,9 @@ class BtrfsReplicas(Replicas):
         nested = await streams.receive(chunks, area.path, name)
         await _complete(area.path / name, nested)
 
+    async def size(self, set_name: str, name: str) -> int:
+        return await fsutil.allocated_size(self._area(set_name).path / name)
+
     async def mark_received(self, set_name: str, name: str) -> None:
         area = self._area(set_name)
         top = area.path / name / _TOP

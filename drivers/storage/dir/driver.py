@@ -35,7 +35,7 @@ from lxdnode.drivers.storage.base import (
     no_hook,
     restrict_to_root,
 )
-from lxdnode.drivers.storage.usage import Gauge, of_file_system
+from lxdnode.drivers.storage.usage import Gauge, Space, of_file_system, space_of_file_system
 
 logger = structlog.get_logger(__name__)
 T = TypeVar("T")
@@ -171,6 +171,9 @@ class Dir(Driver):
 
     async def gauges(self) -> list[Gauge]:
         return await of_file_system(self.mount_point)
+
+    async def _own_space(self) -> Space:
+        return await space_of_file_system(self.mount_point)
 
     async def create_volume(self, volume: Volume, *, image: ImageContent | None = None) -> Path:
         path = self.path(volume)

@@ -16,7 +16,7 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import block_volume_files, disk_attributes, fsutil
 from lxdnode.drivers.storage.base import DIRECTORIES, Capabilities, Hook, Kind, Resources, Volume, no_hook
 from lxdnode.drivers.storage.base_recoverable import DescribeLxdSnapshot, RecoverableDriver
-from lxdnode.drivers.storage.zfs import lxd_layout, quotas, streams
+from lxdnode.drivers.storage.zfs import ballast, lxd_layout, quotas, streams
 from lxdnode.drivers.storage.zfs.cli import BUSY, NONE, exists, get, sync
 from lxdnode.drivers.storage.zfs.datasets import KINDS, RETIRED, SET_ASIDE, UNFINISHED, Datasets, has_prefix
 from lxdnode.drivers.storage.zfs.ownership import MARK
@@ -137,6 +137,7 @@ class Zfs(RecoverableDriver):
             await self._unmount_all()  # A pool that is not mounted is not used, and its mount is retried.
             raise DriverError(message)
         await self._backing.create_type_datasets()
+        await ballast.restore(self.datasets.base)
 
     async def _detach(self) -> None:
         """Do nothing: the zpool can stay imported."""
@@ -157,6 +158,7 @@ class Zfs(RecoverableDriver):
     async def free_deleted_space(self) -> None:
         await self.datasets.release_postponed_snapshots()
         await self.datasets.collect(SET_ASIDE)
+        await ballast.restore(self.datasets.base)
 
     # Volumes.
 

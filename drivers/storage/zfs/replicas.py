@@ -10,6 +10,7 @@ import subprocess
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -19,7 +20,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import tar_transfer
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.replicas import Captured, Replicas
-from lxdnode.drivers.storage.zfs import quotas, streams
+from lxdnode.drivers.storage.zfs import ballast, quotas, streams
 from lxdnode.drivers.storage.zfs.cli import NONE, dataset_of, exists, get, send_command, sync, zfs
 from lxdnode.drivers.storage.zfs.driver import Zfs, dataset_name
 from lxdnode.drivers.storage.zfs.ownership import MARK, MARKED
@@ -68,7 +69,7 @@ class ZfsReplicas(Replicas):
     async def capture(self, set_name: str, name: str, volume: Volume) -> None:
         snapshot = self._captured(set_name, name, volume)
         await self._pool.flush_mapped_files(volume)
-        await zfs("snapshot", *MARKED, snapshot)
+        await ballast.borrowing(self._datasets.base, partial(zfs, "snapshot", *MARKED, snapshot))
         self._known[set_name, name] = snapshot
 
     def _captured(self, set_name: str, name: str, volume: Volume) -> str:
@@ -135,6 +136,16 @@ class ZfsReplicas(Replicas):
         # `zfs receive` has marked only the dataset. The snapshot needs no quota, but one command is faster than two.
         await zfs("set", MARK, quota.assignment, dataset_of(snapshot), snapshot)
         self._known[set_name, name] = snapshot
+
+    async def size(self, set_name: str, name: str) -> int:
+        return int((await get(await self._snapshot(set_name, name), "referenced"))[0])
+
+    async def uncharged_size(self, volume: Volume) -> int:
+        return (await quotas.read(self._datasets.path(dataset_name(volume)))).image
+
+    async def make_way(self) -> None:
+        if (await self._pool.space()).is_full:
+            await ballast.release(self._datasets.base)
 
     async def mark_received(self, set_name: str, name: str) -> None:
         if (set_name, name) not in await self._received():  # This clone inherits the snapshot from a deleted volume.

@@ -11,9 +11,11 @@ from dataclasses import dataclass, field, replace
 import trio
 
 from lxdnode.drivers.config import is_true, parse_integer, parse_size
+from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.images.architectures import runnable_on
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.qemu import features
+from lxdnode.drivers.storage.usage import Space
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, not_found
 from lxdnode.node.instances.placement import placement_groups
 from lxdnode.node.members import db as member_db
@@ -188,8 +190,9 @@ def choose_member(
 
     Reachable members come before those that merely count as online, then those that its placement group prefers, then
     those that hold its volumes on a shared pool. A strict placement group rules members out only for a new instance.
-    Members that are short of memory come last. An instance with `limits.memory` then goes where the limits of the
-    other instances leave the most memory. The remaining tie is broken by the number of instances and snapshots.
+    Members whose pool lacks room for the root disk come last, and before them those that are short of memory. An
+    instance with `limits.memory` then goes where the limits of the other instances leave the most memory. The remaining
+    tie is broken by the number of instances and snapshots.
 
     Args:
         group: Consider only the members of this cluster group, instead of those of `volatile.cluster.group`.
@@ -426,9 +429,28 @@ def _least_loaded(
         is_low = own is not None and own.memory_available < own.memory_total * _LOW_MEMORY
         # Equal servers differ by a few megabytes, which must not outweigh the number of instances.
         room = round(uncommitted[number] / 2**26)
-        return -volumes[number], bool(_lacks_memory([workload], own)), is_low, -room, counts[number], number
+        shortage = space_shortage(workload.devices, node.members.pool_space(number))
+        lacks_memory = bool(_lacks_memory([workload], own))
+        return -volumes[number], shortage, lacks_memory, is_low, -room, counts[number], number
 
     return min(candidates, key=rank)
+
+
+def space_shortage(devices: Devices, spaces: Mapping[str, Space]) -> int:
+    """Rate how a member's pool, given by name in `spaces`, suits the root disk among some devices.
+
+    Returns:
+        0 if the disk's `size` fits beside the pool's reserve or the space is unknown, 1 if only a smaller disk would,
+        2 if the reserve is in use, and 3 if the pool is full.
+    """
+    root = next(filter(is_root, devices.values()), {})
+    if (space := spaces.get(root.get("pool", ""))) is None:
+        return 0
+    try:
+        size = parse_size(root.get("size", ""))
+    except ValueError:  # Validation reports that.
+        size = 0
+    return (space.room <= size) + (space.room <= 0) + space.is_full
 
 
 def _limit_bytes(limit: str, memory: Memory) -> int:

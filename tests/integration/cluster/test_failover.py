@@ -84,8 +84,7 @@ def without_spare(api: Daemon) -> Iterator[None]:
 
 def findings(member: Daemon) -> list[dict[str, Any]]:
     """Return what a member's checks find about leftover data."""
-    report = json.loads(member.command("doctor", "--format", "json", check=False).stdout)
-    return [one for one in report["findings"] if one["type"] in ("Diverged data", "Orphaned volume")]
+    return [one for one in failover.findings_of(member) if one["type"] in ("Diverged data", "Orphaned volume")]
 
 
 def warnings(api: Daemon) -> str:

@@ -176,4 +176,5 @@ def install(patches: Patches) -> None:
     patches.set(driver.Btrfs, "unmount", _unmount_pool)
     patches.set(driver.Btrfs, "grow", returning_soon(None))
     patches.set(driver.Btrfs, "backing_file_gauges", returning_soon([]))
+    patches.set(driver.Btrfs, "space", driver.Btrfs._own_space)
     patches.set(driver.Btrfs, "is_mounted", property(lambda pool: pool.mount_point in disk.mounted_pools))

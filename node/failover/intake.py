@@ -1,0 +1,101 @@
+"""On a standby, stop a transfer before it takes too much of a pool.
+
+Two limits apply. Replicas leave the pool's reserve to the instances that run there. And each received state of a volume
+has a maximum size, because clones and compressed files can make it far larger than it is on the sender.
+"""
+
+import math
+from collections import defaultdict
+from collections.abc import AsyncGenerator, AsyncIterator
+from dataclasses import dataclass, field
+
+from lxdnode.drivers.config import format_size
+from lxdnode.drivers.storage.base import Driver
+from lxdnode.drivers.storage.replicas import Replicas
+from lxdnode.node.errors import NoSpace, TooLarge
+from lxdnode.node.records.failover import Copy
+
+_MIN_CREDIT, _MAX_CREDIT = 1 << 20, 1 << 30
+"""Bounds of the bytes that a pool receives between two measurements of its free space."""
+_SIZE_CHECKS = 8
+"""A stream that is longer than its copy's maximum size is checked after each such fraction of that size."""
+
+
+@dataclass
+class Arrival:
+    """One copy that is being received.
+
+    Attributes:
+        driver: That of its pool.
+        set_name: That of its set in `replicas`.
+        parent: The name of the copy from which its stream starts, or "".
+        max_size: The bytes that it may take, or 0 for any number.
+        keeps_reserve: False if its instance is about to run in the pool, and so may use the reserve.
+        received: The bytes of its stream so far.
+    """
+
+    driver: Driver
+    replicas: Replicas
+    set_name: str
+    copy: Copy
+    parent: str
+    max_size: int
+    keeps_reserve: bool
+    received: int = field(default=0, init=False)
+
+
+class Intake:
+    """Watches the copies that this member receives. Methods raise NoSpace, TooLarge or DriverError."""
+
+    def __init__(self) -> None:
+        self._credit = defaultdict[str, int](int)
+        """By pool, the bytes that all transfers together may write before its free space is measured again."""
+        self._sizes: dict[str, tuple[str, float]] = {}
+        """By set, the name of its newest copy and an upper bound of the bytes that this copy takes."""
+
+    async def watch(self, arrival: Arrival, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
+        """Yield the chunks of a copy's stream for as long as the copy is within the limits."""
+        pool = arrival.driver.pool
+        before = await arrival.driver.space()
+        self._credit[pool] = min(self._credit[pool] or _MAX_CREDIT, before.room // 2)
+        next_size_check = arrival.max_size or math.inf
+        async for chunk in chunks:
+            arrival.received += len(chunk)
+            self._credit[pool] -= len(chunk)
+            if arrival.keeps_reserve and self._credit[pool] < 0:
+                await self._renew_credit(arrival)
+            if arrival.received > next_size_check:  # The pool may compress the data, so only its growth tells.
+                next_size_check += arrival.max_size / _SIZE_CHECKS
+                await arrival.replicas.flush()
+                _check_size(arrival, before.free - (await arrival.driver.space()).free)
+            yield chunk
+
+    async def _renew_credit(self, arrival: Arrival) -> None:
+        await arrival.replicas.flush()  # The free space does not include the writes that are still in memory.
+        space = await arrival.driver.space()
+        if space.room <= 0:
+            raise NoSpace(arrival.driver.pool)
+        self._credit[arrival.driver.pool] = min(max(space.room // 2, _MIN_CREDIT), _MAX_CREDIT)
+
+    async def check_size(self, arrival: Arrival) -> None:
+        """Check the size of a complete copy, which many small streams can also make too large."""
+        if not arrival.max_size:
+            return
+        name, parent_size = self._sizes.get(arrival.set_name, ("", 0))
+        size = arrival.received + (0 if not arrival.parent else parent_size if name == arrival.parent else math.inf)
+        if size > arrival.max_size:  # Measuring reads the metadata of all files, so the bound is tried first.
+            size = await arrival.replicas.size(arrival.set_name, arrival.copy.name)
+        _check_size(arrival, size)
+        self._sizes[arrival.set_name] = arrival.copy.name, size
+
+    def forget(self, set_name: str) -> None:
+        """Forget the size of a replica that has been deleted."""
+        self._sizes.pop(set_name, None)
+
+
+def _check_size(arrival: Arrival, size: float) -> None:
+    if size > arrival.max_size:
+        raise TooLarge(
+            f"the {arrival.copy.volume.on_host} would take more than {format_size(arrival.max_size)} on another "
+            "member, where its cloned and compressed files expand"
+        )
