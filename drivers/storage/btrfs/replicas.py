@@ -4,6 +4,7 @@ Each set is a permanent staging subvolume, because `btrfs receive` sees nothing 
 parent there. Each copy is a directory in it, with the volume's subvolume and its nested subvolumes side by side.
 """
 
+import errno
 import json
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
@@ -24,7 +25,10 @@ _PREFIX = ".replica-"
 _TOP = "0"
 """Name of the volume's own subvolume in a copy."""
 _LAYOUT = "nested.json"
-"""The list of a copy's nested subvolumes. The receiver writes it last, and so marks the copy as complete."""
+"""The list of a copy's nested subvolumes. The receiver writes it last, and so marks the copy as complete.
+
+It is empty if there are none, because a full pool can still create a file, but cannot write to it.
+"""
 
 
 class BtrfsReplicas(Replicas):
@@ -61,14 +65,14 @@ class BtrfsReplicas(Replicas):
             if not _has_all_changes(subvolumes.identify(top), subvolumes.identify(volume)):
                 return False
             nested = nesting.find(volume)
-            if nested.keys() != {NestedSubvolume(*fields) for fields in json.loads(top.with_name(_LAYOUT).read_text())}:
+            if nested.keys() != set(_read_layout(top.parent)):
                 return False
             for inner, number in nested.items():
                 part = subvolumes.identify(staging.extracted_path(top, inner))
                 with open_directory(volume) as directory, subvolumes.open_by_id(directory, number) as source:
                     if not _has_all_changes(part, subvolumes.identify_open(source)):
                         return False
-        except (DriverError, OSError, json.JSONDecodeError):  # A replication replaces the copy, or reports the error.
+        except (DriverError, OSError):  # A replication replaces the copy, or reports the error.
             return False
         return True
 
@@ -79,7 +83,11 @@ class BtrfsReplicas(Replicas):
         area = self._area(set_name)
         copy, base = area.path / name / _TOP, area.path / parent / _TOP if parent else None
         layout = await area.split([copy], lambda _layout: True)
-        await trio.Path(area.path, name, _LAYOUT).write_text(json.dumps(layout[0]))
+        try:
+            await _write_layout(area.path / name / _LAYOUT, layout[0])
+        except OSError as error:  # The volume must be able to leave a full pool. The stream has its own list.
+            if error.errno != errno.ENOSPC:
+                raise
         yield await streams.encode_header(copy, layout[0])
         for path, parent_path in await trio.to_thread.run_sync(staging.prepare_for_send, [copy], [base], layout):
             async with aclosing(streams.send(path, parent_path)) as blocks:
@@ -99,7 +107,7 @@ class BtrfsReplicas(Replicas):
         top = area.path / name / _TOP
         if await trio.Path(area.path, name, _LAYOUT).exists():
             nested = await _nested(area.path / name)
-        elif await trio.to_thread.run_sync(lambda: any(top.parent.glob(f"{_TOP}.*"))):
+        elif await trio.to_thread.run_sync(_has_nested, top.parent):
             raise _incomplete(name)
         else:
             nested = list((await area.split([top], lambda _layout: True))[0])
@@ -145,18 +153,33 @@ def _has_all_changes(copy: subvolumes.Identity, source: subvolumes.Identity) -> 
 async def _complete(copy: Path, nested: Sequence[NestedSubvolume]) -> None:
     """Flush the copy in a directory to disk, and then mark it as complete."""
     unfinished = trio.Path(copy, f".{_LAYOUT}")
-    await unfinished.write_text(json.dumps(nested))
+    await _write_layout(Path(unfinished), nested)
     await trio.to_thread.run_sync(subvolumes.sync, copy)
     await unfinished.rename(unfinished.with_name(_LAYOUT))
     await fsutil.sync_directories(copy)
 
 
+async def _write_layout(file: Path, nested: Sequence[NestedSubvolume]) -> None:
+    await trio.Path(file).write_text(json.dumps(nested) if nested else "")
+
+
+def _has_nested(copy: Path) -> bool:
+    return any(copy.glob(f"{_TOP}.*"))
+
+
 async def _nested(copy: Path) -> list[NestedSubvolume]:
+    return await trio.to_thread.run_sync(_read_layout, copy)
+
+
+def _read_layout(copy: Path) -> list[NestedSubvolume]:
+    text = (copy / _LAYOUT).read_text()
+    if not (text or _has_nested(copy)):
+        return []
     try:
-        return [NestedSubvolume(*fields) for fields in json.loads(await trio.Path(copy, _LAYOUT).read_text())]
+        return [NestedSubvolume(*fields) for fields in json.loads(text)]
     except json.JSONDecodeError:  # The sender does not sync the list.
         raise _incomplete(copy.name) from None
 
 
 def _incomplete(name: str) -> DriverError:
-    return DriverError(f'The copy "{name}" was left incomplete by a crash')
+    return DriverError(f'The copy "{name}" was left incomplete by a crash or by a full pool')

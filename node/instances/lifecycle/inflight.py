@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager, contextmanager
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.node.errors import NodeError
+from lxdnode.node.errors import NodeError, error_message
 from lxdnode.node.http.connection import HttpResponse
 
 _SENDER_EXIT_TIMEOUT = 10.0
@@ -23,12 +23,12 @@ class Sender:
 
     @contextmanager
     def sending(self) -> Iterator[None]:
-        """Mark the `with` block as sending a move's data, and save its DriverError message for `check`."""
+        """Mark the `with` block as sending a move's data, and save the message of its error for `check`."""
         self._idle = idle = trio.Event()
         try:
             yield
-        except DriverError as error:
-            self._error = str(error)
+        except (DriverError, OSError) as error:
+            self._error = error_message(error)
             raise
         finally:
             idle.set()

@@ -132,7 +132,7 @@ def write_random(api: Daemon, path: str, mebibytes: int) -> None:
 
 
 def kill_host(api: Daemon, member: Daemon) -> None:
-    failover.change_lease(api, member, 60 if os.path.exists("/dev/zfs") else failover.THRESHOLD)  # The lab stalls.
+    failover.change_lease(api, member, 60 if Path("/dev/zfs").exists() else failover.THRESHOLD)  # The lab stalls.
     failover.power_off(member)
     within(180, "the failover", lambda: api.get(URL)["location"] != member.name)
     within(30, "a commit", lambda: failover.set_threshold(api, failover.PATIENT))
