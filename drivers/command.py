@@ -39,7 +39,7 @@ _PACKAGES = {
     "nftables": "nft",
     "qemu-utils": "qemu-img",
     "squashfs-tools": "unsquashfs",
-    "util-linux": "blkid|blockdev|choom|lsblk|nsenter|prlimit|unshare|wipefs",
+    "util-linux": "blkid|blockdev|choom|ionice|lsblk|nsenter|prlimit|unshare|wipefs",
     "xfsprogs": r"mkfs\.xfs|xfs_\w+",
     "xz-utils": "lzma|xz",
     "zfsutils-linux": "zfs|zpool",

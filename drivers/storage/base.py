@@ -4,6 +4,7 @@ A driver manages one pool on this host and declares its optional features as `Ca
 runs against every driver.
 """
 
+import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -19,7 +20,7 @@ from lxdnode.drivers.errors import DriverError, RestoreRefused
 from lxdnode.drivers.linux import mountinfo
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import block_volume_files
-from lxdnode.drivers.storage.usage import Gauge, Space, of_file_system, space_of_file_system
+from lxdnode.drivers.storage.usage import Category, Gauge, Space, Usage, of_file_system, space_of_file_system
 
 POOLS = "storage-pools"
 """Subdirectory of the state directory in which pools are mounted by name."""
@@ -559,6 +560,23 @@ class Driver(ABC):
     @abstractmethod
     async def usage(self, volume: Volume) -> int | None:
         """Return the bytes that a volume uses, or None if that is too expensive to determine."""
+
+    async def estimate_usage(self, volume: Volume, previous: Usage | None = None) -> Usage | None:
+        """Like `usage`, but for background work: on btrfs without quotas, this reads all metadata of the volume.
+
+        Args:
+            previous: The last result, with which the driver can skip a volume that has not changed.
+        """
+        used = await self.usage(volume)
+        return None if used is None else Usage(used, time.time())
+
+    async def space_by_category(self, categorize: Callable[[Volume], Category]) -> Mapping[Category, int] | None:
+        """Return the bytes that the volumes of each category take, or None if the driver cannot tell.
+
+        This can take minutes, and writes nothing to the pool. `categorize` also gets the hidden image volumes, such as
+        those of replicas.
+        """
+        return None
 
     @abstractmethod
     async def exceeds(self, volume: Volume, size: int) -> bool:

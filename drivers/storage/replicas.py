@@ -12,6 +12,9 @@ from typing import NamedTuple
 
 from lxdnode.drivers.storage.base import Volume
 
+REPLICA_PREFIX = ".replica-"
+"""Name prefix of the image volumes that hold the copies."""
+
 
 class Captured(NamedTuple):
     """A copy that has been sent, and the volume that it was captured from."""

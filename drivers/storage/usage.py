@@ -1,10 +1,11 @@
-"""Fill levels of the resources that a storage pool can run out of, and the warnings for them.
+"""What takes the space in a storage pool, and the fill levels of the resources that the pool can run out of.
 
 A pool counts as full when writes fail, which can be long before `lxc storage info` shows it.
 """
 
 import os
 from dataclasses import dataclass
+from enum import IntEnum, auto
 from pathlib import Path
 
 import msgspec
@@ -35,6 +36,33 @@ class Space(msgspec.Struct, frozen=True, array_like=True):
     def is_full(self) -> bool:
         """Whether so little of the reserve is left that writes fail, or are about to."""
         return self.free <= min(max(self.reserve // 10, _SMALLEST_USEFUL), self.reserve)
+
+
+class Category(IntEnum):
+    """What a volume is for. Data that volumes of several categories share counts for the first of those categories."""
+
+    IMAGES = auto()
+    INSTANCES = auto()
+    VOLUMES = auto()
+    SNAPSHOTS = auto()
+    REPLICAS = auto()
+    DIVERGED_DATA = auto()
+    TRASH = auto()
+    OTHER = auto()
+
+
+@dataclass(frozen=True)
+class Usage:
+    """The bytes that a volume uses.
+
+    Attributes:
+        measured_at: The Unix time at which an estimate was last known to be right, or 0 for a present value.
+        version: Tells the driver whether the volume has changed since then.
+    """
+
+    used: int
+    measured_at: float = 0.0
+    version: bytes = b""
 
 
 @dataclass(frozen=True)

@@ -4,6 +4,7 @@ The driver extends the `dir` driver with subvolume snapshots and quotas.
 """
 
 import os
+from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from functools import cached_property, partial
 from pathlib import Path
@@ -18,10 +19,11 @@ from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.linux import large_files
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import backing_device
-from lxdnode.drivers.storage.base import Capabilities, Driver, Freezer, Volume, loop_file_path, restrict_to_root
-from lxdnode.drivers.storage.btrfs import backing_filesystem, nesting, quotas, staging, subvolumes
+from lxdnode.drivers.storage.base import Capabilities, Driver, Freezer, Kind, Volume, loop_file_path, restrict_to_root
+from lxdnode.drivers.storage.btrfs import backing_filesystem, nesting, quotas, space, staging, subvolumes
 from lxdnode.drivers.storage.dir.driver import FULL_VOLUME_RATIO, Dir
 from lxdnode.drivers.storage.keys import PREALLOCATE
+from lxdnode.drivers.storage.usage import Category, Usage
 
 logger = structlog.get_logger(__name__)
 _RECLAIM_TIMEOUT = 5.0
@@ -243,6 +245,16 @@ class Btrfs(Dir):
     async def usage(self, volume: Volume) -> int | None:
         return await quotas.usage(self.path(volume))
 
+    async def estimate_usage(self, volume: Volume, previous: Usage | None = None) -> Usage | None:
+        known = await super().estimate_usage(volume)
+        return known or await space.estimate(self.mount_point, self.path(volume), previous)
+
+    async def space_by_category(self, categorize: Callable[[Volume], Category]) -> Mapping[Category, int]:
+        images = await trio.Path(self.path(Volume(Kind.IMAGE, ""))).glob("*")
+        volumes = [*await self.list_local_volumes(), *(Volume(Kind.IMAGE, image.name) for image in images)]
+        paths = await trio.to_thread.run_sync(lambda: {self.path(volume): categorize(volume) for volume in volumes})
+        return await space.by_category(self.mount_point, paths)
+
     async def exceeds(self, volume: Volume, size: int) -> bool:
         return await quotas.measure(self.path(volume)) > size * FULL_VOLUME_RATIO
 
@@ -263,8 +275,8 @@ def _snapshot_and_resume_quotas(source: Path, target: Path) -> bool:
 
 def _is_nearly_full(path: Path) -> bool:
     """Return whether at most a tenth of the file system is free."""
-    space = os.statvfs(path)
-    return space.f_bavail * 10 <= space.f_blocks
+    statvfs = os.statvfs(path)
+    return statvfs.f_bavail * 10 <= statvfs.f_blocks
 
 
 async def _reclaim(path: Path) -> None:

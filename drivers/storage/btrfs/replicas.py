@@ -19,9 +19,8 @@ from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Driver, Volume
 from lxdnode.drivers.storage.btrfs import nesting, staging, streams, subvolumes
 from lxdnode.drivers.storage.btrfs.nesting import NestedSubvolume
-from lxdnode.drivers.storage.replicas import Captured, Replicas
+from lxdnode.drivers.storage.replicas import REPLICA_PREFIX, Captured, Replicas
 
-_PREFIX = ".replica-"
 _TOP = "0"
 """Name of the volume's own subvolume in a copy."""
 _LAYOUT = "nested.json"
@@ -38,7 +37,7 @@ class BtrfsReplicas(Replicas):
         self._pool = pool
 
     def _area(self, set_name: str) -> staging.StagingArea:
-        return staging.StagingArea(self._pool, _PREFIX + set_name)
+        return staging.StagingArea(self._pool, REPLICA_PREFIX + set_name)
 
     async def _created_area(self, set_name: str) -> staging.StagingArea:
         if not (area := self._area(set_name)).path.exists():
@@ -46,8 +45,8 @@ class BtrfsReplicas(Replicas):
         return area
 
     async def sets(self) -> set[str]:
-        areas = await trio.to_thread.run_sync(staging.with_prefix, self._pool, _PREFIX)
-        return {area.name.removeprefix(_PREFIX) for area in areas}
+        areas = await trio.to_thread.run_sync(staging.with_prefix, self._pool, REPLICA_PREFIX)
+        return {area.name.removeprefix(REPLICA_PREFIX) for area in areas}
 
     async def names(self, set_name: str) -> set[str]:
         return {file.parent.name for file in await trio.Path(self._area(set_name).path).glob(f"*/{_LAYOUT}")}

@@ -37,6 +37,7 @@ _COUNT_AT, _DESCRIPTION_SIZE = 4088, 504
 _DESCRIPTION = struct.Struct("Q256sQQ")
 """A subvolume's ID, name, parent subvolume ID and parent directory inode."""
 _IDENTITY = struct.Struct("Q288x16s16s16sQQ")
+_LAST_COMMIT = struct.Struct("280xQ")
 _SET_RECEIVED, _RECEIVED = 0xC0C89425, struct.Struct("16sQ176x")
 _FS_INFO, _FILE_SYSTEM = 0x8400941F, struct.Struct("16x16s992x")
 
@@ -80,6 +81,11 @@ def identify(path: Path) -> Identity:
 def identify_open(subvolume: int) -> Identity:
     """Return the IDs of an open subvolume."""
     return Identity(*_IDENTITY.unpack_from(fcntl.ioctl(subvolume, _DESCRIBE, bytes(_DESCRIPTION_SIZE))))
+
+
+def last_commit(subvolume: int) -> int:
+    """Return the ID of the last committed transaction that has written to an open subvolume's tree."""
+    return int(_LAST_COMMIT.unpack_from(fcntl.ioctl(subvolume, _DESCRIBE, bytes(_DESCRIPTION_SIZE)))[0])
 
 
 def file_system(path: Path) -> str:

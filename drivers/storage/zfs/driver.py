@@ -1,6 +1,6 @@
 """Storage pools on ZFS, with one child dataset per volume."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import ClassVar
@@ -16,10 +16,11 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import block_volume_files, disk_attributes, fsutil
 from lxdnode.drivers.storage.base import DIRECTORIES, Capabilities, Hook, Kind, Resources, Volume, no_hook
 from lxdnode.drivers.storage.base_recoverable import DescribeLxdSnapshot, RecoverableDriver
-from lxdnode.drivers.storage.zfs import ballast, lxd_layout, quotas, streams
+from lxdnode.drivers.storage.usage import Category
+from lxdnode.drivers.storage.zfs import ballast, lxd_layout, quotas, space, streams
 from lxdnode.drivers.storage.zfs.cli import BUSY, NONE, exists, get, sync
 from lxdnode.drivers.storage.zfs.datasets import KINDS, RETIRED, SET_ASIDE, UNFINISHED, Datasets, has_prefix
-from lxdnode.drivers.storage.zfs.ownership import MARK
+from lxdnode.drivers.storage.zfs.ownership import MARK, inventory
 from lxdnode.drivers.storage.zfs.restore import Restore, finish_replacements
 from lxdnode.drivers.storage.zfs.zpool import ZfsBacking
 
@@ -344,6 +345,12 @@ class Zfs(RecoverableDriver):
 
     async def usage(self, volume: Volume) -> int | None:
         return await self.datasets.usage(dataset_name(volume), use_refquota=self._uses_refquota(volume.config))
+
+    async def space_by_category(self, categorize: Callable[[Volume], Category]) -> Mapping[Category, int]:
+        base = self.datasets.base
+        datasets = [entry for entry in await inventory([base], "filesystem", *space.PROPERTIES) if entry.is_own]
+        volumes = {entry.name: _volume_of(entry.name.removeprefix(f"{base}/")) for entry in datasets}
+        return space.by_category(datasets, {name: categorize(volume) for name, volume in volumes.items() if volume})
 
     def _uses_refquota(self, config: Mapping[str, str]) -> bool:
         """Return whether a volume's quota excludes snapshots (`zfs.use_refquota`)."""

@@ -65,6 +65,8 @@ ALLOWED_CALLS = {
     "drivers/storage/block_volume_files.py: os.open": "a disk, once O_PATH has shown it to be a regular file",
     "drivers/storage/btrfs/backing_filesystem.py: run": "the file system of a pool",
     "drivers/storage/btrfs/driver.py: run": "mount and umount of a pool, and what holds its volumes",
+    "drivers/storage/btrfs/extent_counter.py: os.open": "the top of a pool",
+    "drivers/storage/btrfs/space.py: open_directory": "the top of a volume",
     "drivers/storage/btrfs/quotas.py: file.read_text": "the kernel's figures",
     "drivers/storage/btrfs/quotas.py: run": "the top of a volume",
     "drivers/storage/btrfs/replicas.py: trio.Path(copy, _LAYOUT).read_text": "our file beside a replica",

@@ -14,7 +14,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import restrict_to_root
-from lxdnode.drivers.storage.btrfs import driver, nesting, quotas, replicas, streams, subvolumes
+from lxdnode.drivers.storage.btrfs import driver, nesting, quotas, replicas, space, streams, subvolumes
 from lxdnode.drivers.storage.replicas import Captured
 from tests.harness.chaos.simulation import disk, trees
 from tests.harness.chaos.simulation.fakes import transfers
@@ -170,6 +170,7 @@ def install(patches: Patches) -> None:
         patches.replace(quota_function, returning(None))
     for async_function in (quotas.usage, quotas.measure, quotas.limit, driver._reclaim):
         patches.replace(async_function, returning_soon(0))
+    patches.replace(space.by_category, returning_soon({}))
     patches.set(replicas.BtrfsReplicas, "_is_unchanged", _is_unchanged)
     patches.set(driver.Btrfs, "create", _create_pool)
     patches.set(driver.Btrfs, "mount", _mount_pool)
