@@ -19,6 +19,7 @@ from lxdnode.node.records.failover import FAILOVERS
 from lxdnode.node.records.members import MEMBERS
 from lxdnode.node.records.networks import PORT_BACKLOG
 from lxdnode.node.records.storage import VOLUME_BACKUPS
+from lxdnode.node.records.trash import TRASH
 from lxdnode.node.services import Services
 from lxdnode.node.storage import transfer, trash_volumes
 from lxdnode.raft.node import RaftNode
@@ -76,6 +77,8 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
         on_host("network-repairs", partial(networks.repairs.run, instances.runner)),
         # No event says that a pool fills up, or that the kernel has made it read-only.
         when_ready("pool-usage", storage.usage_monitor.check, interval=_MINUTE),
+        when_ready("pool-contents", storage.contents.check, interval=_MINUTE, wakeup=storage.contents.wakeup),
+        when_ready("usage-estimates", storage.estimates.check, tables=[TRASH.name], interval=_MINUTE, pause=lambda: 1),
         when_ready("pool-health", storage.health.poll, interval=5.0),
         when_ready("pool-space", storage.free_space.poll, interval=5.0),
         when_ready("quota-repair", partial(repair_quotas, node, storage)),

@@ -7,13 +7,14 @@ from quart.wrappers import Response
 from lxdnode.api.forward import forward, leave_witness
 from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
-from lxdnode.api.responses import created, empty, etag_of, sync, sync_list
+from lxdnode.api.responses import created, empty, etag_of, operation, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.storage import Inodes, Pool, PoolPut, PoolsPost, Resources, Space
 from lxdnode.drivers.storage.base import Volume as HostVolume
-from lxdnode.node.errors import NotFound
+from lxdnode.node.errors import Invalid, NotFound
 from lxdnode.node.failover import copies
 from lxdnode.node.machinery.trio_util import take_turn
+from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects import limits, restrictions, trash
 from lxdnode.node.reconcile import per_member_db
 from lxdnode.node.records.projects import find_project, profile_url
@@ -143,6 +144,40 @@ async def show_resources(request: ApiRequest) -> Response:
     _check_visible(request)
     usage = await request.services.storage.driver(request.arguments["name"]).resources()
     return sync(Resources(Space(usage.total, usage.used), Inodes(usage.inodes_used, usage.inodes_total)))
+
+
+@blueprint.api_route("POST", "/1.0/storage-pools/<name>/usage", permission=Permission.ADMIN, target=True)
+async def measure_usage(request: ApiRequest) -> Response:
+    """Measure what takes the space in a btrfs or ZFS pool on one member, and update the usage of its volumes.
+
+    The operation's metadata has `contents`, a list with the `category` and the `used` bytes of each kind of data.
+    """
+    if (target := request.other_target(await request.view())) is not None:
+        return forward(request, target)
+    storage = request.services.storage
+    driver = storage.driver(request.arguments["name"])
+
+    async def run(own: Operation) -> None:
+        contents = await storage.contents.measure(driver)
+        if not contents:
+            raise Invalid(
+                f'Cannot measure storage pool "{driver.pool}": only btrfs and ZFS can tell what takes their space. '
+                f'For the total, run "lxc storage info {driver.pool}"'
+            )
+        await storage.estimates.refresh(driver)
+        own.update(metadata={"contents": [{"category": name, "used": used} for name, used in contents.items()]})
+
+    return operation(
+        request.node.operations.create(
+            kind="task",
+            description="Measuring storage pool",
+            resources={"storage_pools": [f"/1.0/storage-pools/{quote(driver.pool)}"]},
+            run=run,
+            cancel=True,
+            delays_shutdown=False,
+            requestor=request.caller.author,
+        )
+    )
 
 
 def _is_hidden(request: ApiRequest, view: View, pool: str) -> bool:

@@ -338,12 +338,19 @@ async def show_volume_state(request: ApiRequest) -> Response:
     volume = find(request, view)
     if volume.member != request.node.member:
         return forward(request, volume.member)
-    used = await request.services.storage.driver(request.arguments["pool"]).usage(to_driver_volume(volume))
+    id = ""  # Snapshots and images have no estimate.
     size = volume.config.get("size", "")
     if volume.kind == "container":
         instance = expand(view, view.get_by_name(INSTANCES, volume.name.partition("/")[0], volume.project)[0])
+        id = "" if "/" in volume.name else instance.id
         size = str(vm_disks.disk_size(instance)) if volume.is_block else root_size(instance) or size
-    return sync(VolumeState(None if used is None else VolumeUsage(used, parse_size(size or "0"))))
+    elif "/" not in volume.name:
+        id = locate(request, view)[1]
+    usage = await request.services.storage.estimates.usage(request.arguments["pool"], id, to_driver_volume(volume))
+    if usage is None:
+        return sync(VolumeState(None))
+    measured_at = to_datetime(usage.measured_at) if usage.measured_at else msgspec.UNSET
+    return sync(VolumeState(VolumeUsage(usage.used, parse_size(size or "0"), measured_at)))
 
 
 @blueprint.api_route(

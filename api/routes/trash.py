@@ -12,7 +12,9 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, operation, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.trash import TrashEntry, TrashEntryFull, TrashEntryPost
+from lxdnode.drivers.storage.usage import Usage
 from lxdnode.node.auth.grants import Entitlement
+from lxdnode.node.errors import Forbidden
 from lxdnode.node.instances.lifecycle import undelete
 from lxdnode.node.machinery.timeutil import to_datetime
 from lxdnode.node.machinery.trio_util import Sliced
@@ -30,6 +32,7 @@ blueprint = ApiBlueprint("trash", __name__)
 
 _ALL = "/1.0/trash"
 _ONE = f"{_ALL}/<id>"
+_USAGE = "/internal/trash-usage"
 _VIEW = {"instance": Entitlement.VIEW, "volume": Entitlement.VIEW_VOLUMES}
 _RESTORE = {"instance": Entitlement.CREATE, "volume": Entitlement.CREATE_VOLUMES}
 _DELETE = {"instance": Entitlement.DELETE, "volume": Entitlement.DELETE_VOLUMES}
@@ -46,8 +49,9 @@ async def list_entries(request: ApiRequest) -> Response:
         if request.may(_VIEW[entry.type], project)
     ]
     entries.sort(key=lambda item: -item[2].deleted_at)
+    usages = await _usages(request, {entry.member for _project, _id, entry in entries}) if request.recursion else {}
     return sync_list(
-        _render(request, view, id, entry) if request.recursion else trash.url(project, id)
+        _render(request, view, id, entry, usages.get(id)) if request.recursion else trash.url(project, id)
         for project, id, entry in entries
     )
 
@@ -74,9 +78,10 @@ async def show_entry(request: ApiRequest) -> Response:
     saved = contents.instance or contents.volume
     assert saved is not None, "a restorable entry has contents"
     config = saved.config | (contents.status or Status()).volatile
+    usages = await _usages(request, {entry.member})
     return sync(
         TrashEntryFull(
-            **msgspec.structs.asdict(_render(request, view, id, entry)),
+            **msgspec.structs.asdict(_render(request, view, id, entry, usages.get(id))),
             description=saved.description,
             config=config
             if config_secrets.may_read(request.caller.grants, request.project)
@@ -148,7 +153,24 @@ async def delete_entry(request: ApiRequest) -> Response:
     return empty()
 
 
-def _render(request: ApiRequest, view: View, id: str, entry: Entry) -> TrashEntry:
+@blueprint.api_route("GET", _USAGE, permission=Permission.ADMIN)
+async def list_usages(request: ApiRequest) -> Response:
+    """Get the disk usage of this member's trash entries by ID. For cluster members only."""
+    if request.caller.member is None:
+        raise Forbidden()
+    return sync(request.services.storage.estimates.of_trash())
+
+
+async def _usages(request: ApiRequest, members: set[int]) -> dict[str, Usage]:
+    """Return the disk usage of the trash entries on some members by ID, without the members that do not respond."""
+    usages = request.services.storage.estimates.of_trash()
+    if members - {request.node.member}:
+        for answer in (await request.node.query_members(_USAGE)).values():
+            usages |= msgspec.convert(answer, dict[str, Usage])
+    return usages
+
+
+def _render(request: ApiRequest, view: View, id: str, entry: Entry, usage: Usage | None) -> TrashEntry:
     return TrashEntry(
         id=id,
         type=entry.type,
@@ -157,6 +179,8 @@ def _render(request: ApiRequest, view: View, id: str, entry: Entry) -> TrashEntr
         pool=trash.pool_name(view, entry),
         location=name_of(view, entry.member),
         size=entry.size,
+        used=usage.used if usage else None,
+        measured_at=to_datetime(usage.measured_at) if usage else None,
         snapshots=len(view.raw_records(trash.snapshot_table(entry).name, id)),
         deleted_at=to_datetime(entry.deleted_at),
         deleted_by=entry.deleted_by if request.caller.owns(entry.deleted_by) else "",

@@ -251,7 +251,8 @@ class Snapshot(msgspec.Struct):
 class State(msgspec.Struct):
     """An instance's runtime state and resource usage. `network` is null if it is not running.
 
-    `started_at` is in the year 1 while it is stopped. A disk's `total` is its quota in bytes, or 0.
+    `started_at` is in the year 1 while it is stopped. A disk's `total` is its quota in bytes, or 0. A disk has
+    `measured_at` if its `usage` is an estimate from that time.
     `exit_status` tells how an application ended last, with 128 + N for signal N.
     `health` is present while it runs with a health check, and `update_error` if its last image update has failed.
     `failover` is present only with `cluster.failover=true`, and `failure` as in the instance.

@@ -132,14 +132,18 @@ class PoolVolume(Volume):
 
 
 class VolumeUsage(msgspec.Struct):
-    """Disk space used by a storage volume, in bytes. `total` is its `size`, or 0 if it has no limit."""
+    """Disk space used by a storage volume, in bytes. `total` is its `size`, or 0 if it has no limit.
+
+    `measured_at` is present if `used` is an estimate from that time.
+    """
 
     used: int
     total: int
+    measured_at: datetime | msgspec.UnsetType = msgspec.UNSET
 
 
 class VolumeState(msgspec.Struct):
-    """State of a storage volume. `usage` is null if the storage driver cannot report it."""
+    """State of a storage volume. `usage` is null if the storage driver cannot report it, or has yet to measure it."""
 
     usage: VolumeUsage | None
 

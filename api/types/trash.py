@@ -14,7 +14,9 @@ class TrashEntry(msgspec.Struct):
     Attributes:
         type: `instance` or `volume`.
         location: The cluster member that has the data.
-        size: The bytes that it takes from `limits.disk`, or 0 if it had no size. This is not its usage.
+        size: The bytes that it takes from `limits.disk`, or 0 if it had no size.
+        used: The bytes that it uses on disk, without its snapshots. Null if that is unknown, or its member is offline.
+        measured_at: When `used` was measured.
         deleted_by: The client that deleted it. A restricted client sees only itself here.
         snapshots: The number of its snapshots.
     """
@@ -26,6 +28,8 @@ class TrashEntry(msgspec.Struct):
     pool: str
     location: str
     size: int
+    used: int | None
+    measured_at: datetime | None
     snapshots: int
     deleted_at: datetime
     deleted_by: str

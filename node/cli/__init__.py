@@ -46,6 +46,7 @@ _MODULES = {
     "trash": "trash",
     "ui": "ui",
     "update": "updates",
+    "usage": "disk_usage",
     "version": "daemon",
     "waitready": "daemon",
 }

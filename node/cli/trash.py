@@ -5,6 +5,7 @@ from urllib.parse import quote
 
 import click
 
+from lxdnode.drivers.config import format_size
 from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
@@ -45,8 +46,14 @@ def list_entries(directory: str | None, project: str, all_projects: bool, style:
 def _show_entries(entries: list[dict[str, Any]], style: str, all_projects: bool) -> None:
     if style == "table":
         entries = [one | {"id": one["id"][:_SHORT_ID]} for one in entries]
-    columns = ("id", "name", "type", "pool", "location", "snapshots", "deleted_at", "expires_at")
+    if style in ("table", "csv"):
+        entries = [one | {"used": _format_used(one.get("used"))} for one in entries]
+    columns = ("id", "name", "type", "pool", "location", "used", "snapshots", "deleted_at", "expires_at")
     show(entries, ("project", *columns) if all_projects else columns, style)
+
+
+def _format_used(used: int | None) -> str:
+    return "" if used is None else format_size(used)
 
 
 @trash.command("show")

@@ -29,7 +29,6 @@ from lxdnode.node.errors import AlreadyExists, NodeError, Unavailable
 from lxdnode.node.exports import importer
 from lxdnode.node.exports.format import BackupInstance
 from lxdnode.node.failover import copies
-from lxdnode.node.failover.db import MARKER
 from lxdnode.node.failover.leftovers import true_orphans
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import failover_policy, snapshot_db
@@ -38,7 +37,7 @@ from lxdnode.node.instances.config.validation import find_profiles_for_create, p
 from lxdnode.node.instances.config.volatile import UUID
 from lxdnode.node.instances.intents import is_receiving
 from lxdnode.node.members.db import name_of
-from lxdnode.node.records.failover import DIVERGED, Divergence, VolumeRef
+from lxdnode.node.records.failover import DIVERGED, MARKER, Divergence, VolumeRef
 from lxdnode.node.records.instance_keys import FAILOVER
 from lxdnode.node.records.instances import INSTANCES, KIND, Devices, apply_profiles, find_qualified
 from lxdnode.node.records.projects import find_project, split_qualified

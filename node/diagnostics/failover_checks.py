@@ -10,7 +10,7 @@ from lxdnode.node.failover import copies, full_pools, replica_db, status
 from lxdnode.node.failover.leftovers import Located
 from lxdnode.node.failover.manager import Failover
 from lxdnode.node.instances import failover_policy, groups
-from lxdnode.node.records.failover import FAILING_OVER, LEASES
+from lxdnode.node.records.failover import FAILING_OVER, LEASES, suffix_of
 from lxdnode.node.records.instance_keys import FAILOVER_STANDBY, LEFT_FULL_POOL
 from lxdnode.node.records.instances import INSTANCES, Expanded, expand
 from lxdnode.node.records.lifecycle_events import url
@@ -176,7 +176,7 @@ def unrecorded_diverged_data(orphans: Iterable[Located]) -> list[Finding]:
     """Return one finding for each failover among the orphans, as left by a recovery or restore of the database."""
     groups = defaultdict[str, list[str]](list)
     for pool, volume in orphans:
-        if suffix := copies.suffix_of(volume.name):
+        if suffix := suffix_of(volume.name):
             groups[suffix] += [] if volume.kind.is_snapshot else [f"{pool}/{volume.path}"]
     return [
         Finding(

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import trio
+from msgspec.structs import replace
 
 from lxdnode.drivers.config import is_false
 from lxdnode.drivers.hardware.sysfs import text
@@ -15,10 +16,10 @@ from lxdnode.drivers.storage.usage import of_file_system
 from lxdnode.node.diagnostics.failover_checks import unrecorded_diverged_data
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding, Skip
-from lxdnode.node.failover.copies import suffix_of
 from lxdnode.node.failover.leftovers import true_orphans
 from lxdnode.node.instances.intents import is_receiving
 from lxdnode.node.projects import trash
+from lxdnode.node.records.failover import suffix_of
 from lxdnode.node.records.networks import NETWORKS
 from lxdnode.node.records.projects import qualify, with_project
 from lxdnode.node.records.storage import POOLS
@@ -61,7 +62,7 @@ async def check_pools(context: Context) -> list[Finding]:
             driver = find_driver(pool.driver)(context.directory, pool.name, pool.config_for(context.member))
             if driver.is_mounted:
                 failure = await driver.describe_failure()
-                findings += await _pool_space(driver, url)
+                findings += _with_contents(context, pool.name, await _pool_space(driver, url))
             elif context.daemon and context.daemon.node.ready.is_set() and pool.phase == "created":
                 failure = failure or "it is not mounted"
         if failure:
@@ -72,6 +73,16 @@ async def check_pools(context: Context) -> list[Finding]:
             remedy = f"{step}. Delete the pool only if its data is not needed"
             findings.append(Finding(FindingType.POOL_UNAVAILABLE, "high", message, remedy, pool.name, url))
     return findings
+
+
+def _with_contents(context: Context, pool: str, findings: list[Finding]) -> list[Finding]:
+    """Add to the findings about a nearly full pool what takes its space, as soon as that has been measured."""
+    if not findings or context.daemon is None:
+        return findings
+    context.daemon.storage.contents.wakeup.set()
+    if (contents := context.daemon.storage.contents.describe(pool)) is None:
+        return findings
+    return [replace(finding, message=f"{finding.message}. {contents}") for finding in findings]
 
 
 async def _pool_space(driver: Driver, url: str) -> list[Finding]:

@@ -1,6 +1,5 @@
 """Queries and transaction functions for the copies that failovers leave behind: diverged data and old replicas."""
 
-import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -86,12 +85,6 @@ class Entry:
 def stored(volume: VolumeRef, divergence: Divergence) -> Volume:
     """Return the storage driver's object for one of the volumes of diverged data, once it has been set aside."""
     return Volume(volume.kind, db.diverged_name(volume.kind, volume.name, divergence.container, divergence.suffix))
-
-
-def suffix_of(name: str) -> str:
-    """Return the suffix that a volume's name got when it was set aside, or "" if it has none."""
-    match = re.search(rf"{db.MARKER}\d{{8}}-\d{{6}}$", name.partition("/")[0])
-    return match[0] if match else ""
 
 
 def entries(view: View) -> Iterator[Entry]:

@@ -16,6 +16,7 @@ from lxdnode.node.records.failover import (
     FAILOVERS,
     HANDOVERS,
     LEASES,
+    MARKER,
     MOVE_COPIES,
     REPLICAS,
     TAKEOVERS,
@@ -27,8 +28,6 @@ from lxdnode.node.records.instances import INSTANCES, STOPPED, Expanded, expand
 from lxdnode.node.records.projects import split_qualified
 from lxdnode.node.store.tables import Tx, View
 
-MARKER = "-diverged-"
-"""What follows the original name of a volume that a failover has left behind, and precedes the time."""
 _TIME_FORMAT = "%Y%m%d-%H%M%S"
 _MAX_NAME_LENGTH = 63
 _STARTS_FIRST = 30.0

@@ -110,14 +110,15 @@ async def read(
 
 
 async def _disk(runner: Runner, instance: Expanded) -> dict[str, Any]:
-    """Return the `disk` section of an instance's state: root disk usage, if the storage driver can report it."""
-    used = await runner.disk_usage(instance)
-    if used is None:
+    """Return the `disk` section of an instance's state: root disk usage, if that is known."""
+    disk = await runner.disk_usage(instance)
+    if disk is None:
         return {}
     name, device = root_disk(instance.devices)
     quota = parse_size(device.get("size", "")) or parse_size(instance.record.volume.get("size", ""))
     total = vm_disks.disk_size(instance) if instance.type == VIRTUAL_MACHINE else quota
-    return {name: {"usage": used, "total": total}}
+    age = {"measured_at": to_datetime(disk.measured_at)} if disk.measured_at else {}
+    return {name: {"usage": disk.used, "total": total, **age}}
 
 
 def _interface(interface: Interface, host_interfaces: dict[int, str]) -> dict[str, Any]:

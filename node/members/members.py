@@ -42,6 +42,8 @@ class Members:
         """Names of the pools on which this member cannot run instances."""
         self.own_pool_space: dict[str, Space] = {}
         """The space of this member's local pools, by name."""
+        self.own_pool_contents: dict[str, dict[str, int]] = {}
+        """For each of this member's nearly full pools, the bytes by category. See `storage/pool_contents.py`."""
         self.own_replication_report: Callable[[], bytes] = bytes
         """Returns this member's encoded `failover.freshness.Report`."""
         self._sent_replication_report = b""
@@ -64,7 +66,9 @@ class Members:
         self._store.log.report(local_report(None, self._own_flags(), self.own_replication_report()))
 
     def _own_flags(self) -> "_Flags":
-        return _Flags(self._is_stopping, self.lacks_lease, self.own_failed_pools, self.own_pool_space)
+        return _Flags(
+            self._is_stopping, self.lacks_lease, self.own_failed_pools, self.own_pool_space, self.own_pool_contents
+        )
 
     def failed_pools(self, member: int) -> tuple[str, ...]:
         """Return the names of the pools that a member last reported as failed."""
@@ -79,6 +83,13 @@ class Members:
             return self.own_pool_space
         report = self._store.log.reports().get(member)
         return _flags_decoder.decode(report).pool_space if report else {}
+
+    def pool_contents(self, member: int) -> Mapping[str, Mapping[str, int]]:
+        """Return what a member last reported as its `own_pool_contents`."""
+        if member == self._store.member:
+            return self.own_pool_contents
+        report = self._store.log.reports().get(member)
+        return _flags_decoder.decode(report).pool_contents if report else {}
 
     def without_lease(self) -> set[int]:
         """Return the IDs of the members that report `lacks_lease`, for example because their disk is full."""
@@ -200,6 +211,7 @@ class _Flags(msgspec.Struct, frozen=True):
     lacks_lease: bool = False
     failed_pools: tuple[str, ...] = ()
     pool_space: dict[str, Space] = {}
+    pool_contents: dict[str, dict[str, int]] = {}
 
 
 _decoder = msgspec.msgpack.Decoder(DaemonVersion)

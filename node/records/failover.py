@@ -1,5 +1,6 @@
 """Database records of leases, handovers and failovers, and of the other copies of volumes, such as replicas."""
 
+import re
 from collections.abc import Collection, Iterable
 from typing import Literal
 
@@ -14,6 +15,8 @@ FAILING_OVER = "failover"
 """The `operation` of an instance in the phase `moving` whose new member has yet to create or activate its volumes."""
 OLD_REPLICA = "replica"
 """The `copy` of a handover that starts the target's replica although it is outdated."""
+MARKER = "-diverged-"
+"""What follows the original name of a volume that a failover has left behind, and precedes the time."""
 _CLOCK_DRIFT = 1.02
 """Upper bound on the ratio between the speeds of two hosts' clocks."""
 
@@ -382,3 +385,9 @@ def has_diverged(view: View, member: int, id: str) -> bool:
 def is_volume_handed_over(view: View, volume: str) -> bool:
     """Return whether a replicated custom volume belongs to an instance whose handover is pending."""
     return any(volume in handover.volumes for _id, handover in view.all(HANDOVERS) if not handover.error)
+
+
+def suffix_of(name: str) -> str:
+    """Return the suffix that a volume's name got when it was set aside as diverged data, or "" if it has none."""
+    match = re.search(rf"{MARKER}\d{{8}}-\d{{6}}$", name.partition("/")[0])
+    return match[0] if match else ""

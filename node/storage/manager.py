@@ -13,6 +13,7 @@ from lxdnode.drivers.storage.base import POOLS as POOLS_DIRECTORY
 from lxdnode.drivers.storage.base import Freezer, ImageContent, Kind, Volume, rootfs_of
 from lxdnode.drivers.storage.keys import format_keys
 from lxdnode.drivers.storage.stream_format import Subvolume
+from lxdnode.drivers.storage.usage import Usage
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.images import db as image_db
 from lxdnode.node.images.images import Images
@@ -36,10 +37,12 @@ from lxdnode.node.storage.image_volumes import ImageVolumes
 from lxdnode.node.storage.import_checks import CheckpointValidator
 from lxdnode.node.storage.instance_snapshots import SnapshotVolumes, instance_volumes
 from lxdnode.node.storage.optimized_transfer import OptimizedTransfer
+from lxdnode.node.storage.pool_contents import PoolContents
 from lxdnode.node.storage.pool_health import PoolHealth
 from lxdnode.node.storage.pools import Pools, recover_volume_rename
 from lxdnode.node.storage.retirement import Retirement
 from lxdnode.node.storage.shared_pools import SharedPools
+from lxdnode.node.storage.usage_estimates import UsageEstimates
 from lxdnode.node.storage.usage_monitor import UsageMonitor
 from lxdnode.node.storage.volume_backups import VolumeBackups
 from lxdnode.node.storage.volume_copies import VolumeCopies
@@ -63,8 +66,10 @@ class Storage(Pools):
         self.volumes = Volumes(node, self, self.retirement)
         self.copies = VolumeCopies(node, self, self.volumes)
         self.migrations = VolumeMigrations(node, self.volumes.snapshots, self.copies)
-        self.usage_monitor = UsageMonitor(self.mounted_drivers)
         self.free_space = FreeSpace(node, self)
+        self.estimates = UsageEstimates(node, self)
+        self.contents = PoolContents(node, self)
+        self.usage_monitor = UsageMonitor(self.mounted_drivers, self.contents.describe)
         self.health = PoolHealth(node, self)
         self.shared = SharedPools(node, self)
         self._image_volumes = ImageVolumes(node, self, images, self.volumes)
@@ -372,9 +377,10 @@ class Storage(Pools):
         for snapshot in snapshots:
             await self.snapshots.recover_rename(pool, (stale_name, snapshot), (right, snapshot))
 
-    async def usage(self, instance: Instance) -> int | None:
-        """Return the disk usage of an instance's root volume in bytes, or None if the driver cannot report it."""
-        return await self.driver(instance.pool).usage(Volume(Kind.CONTAINER, instance.qualified_name, instance.volume))
+    async def usage(self, id: str, instance: Instance) -> Usage | None:
+        """Return the disk usage of an instance's root volume, or None if that is unknown."""
+        volume = Volume(Kind.CONTAINER, instance.qualified_name, instance.volume)
+        return await self.estimates.usage(instance.pool, id, volume)
 
     def instance_path(self, pool: str, name: str) -> Path:
         """Return the path of an instance's root volume."""

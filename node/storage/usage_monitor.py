@@ -21,10 +21,14 @@ class UsageMonitor:
 
     Args:
         pools: Returns the drivers of the pools in use.
+        contents: Returns a sentence about what takes the space in the pool with a name, or None if that is unknown.
     """
 
-    def __init__(self, pools: Callable[[], Iterable[Driver]]) -> None:
+    def __init__(
+        self, pools: Callable[[], Iterable[Driver]], contents: Callable[[str], str | None] = lambda _pool: None
+    ) -> None:
         self._pools = pools
+        self._contents = contents
         self._warnings: dict[str, dict[str, str]] = {}
         """Active warnings by pool name and by the resource that is running out."""
 
@@ -48,8 +52,11 @@ class UsageMonitor:
         for gauge in gauges:
             if gauge.fraction >= (_CLEAR_THRESHOLD if gauge.resource in known else WARN_THRESHOLD):
                 current[gauge.resource] = gauge.warning(pool.pool)
-        for resource in current.keys() - known.keys():
-            logger.warning(current[resource], pool=pool.pool)
+        if current and (contents := self._contents(pool.pool)):
+            current["contents"] = contents
+        for resource, message in current.items():
+            if resource not in known:
+                logger.warning(message, pool=pool.pool)
         if known and not current:
             logger.warning("storage pool has enough free space again", pool=pool.pool)
         return current

@@ -23,6 +23,11 @@ export function duration(seconds: number): string {
   return seconds < 172_800 ? `${Math.round(seconds / 3600)} h` : `${Math.round(seconds / 86_400)} days`;
 }
 
+/** Say how old an estimate of disk usage is, as a suffix for the figure. A present value has no time. */
+export function estimateAge(measuredAt: string | null | undefined): string {
+  return measuredAt ? ` (${duration((Date.now() - Date.parse(measuredAt)) / 1000)} ago)` : "";
+}
+
 export function count(number: number, noun: string): string {
   return `${number} ${noun}${number === 1 ? "" : "s"}`;
 }

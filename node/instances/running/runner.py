@@ -23,6 +23,7 @@ from lxdnode.drivers.instance_exit import Exit
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.storage.base import POOLS, STATE
+from lxdnode.drivers.storage.usage import Usage
 from lxdnode.node.auth.identity import current_requestor
 from lxdnode.node.errors import NodeError, Unavailable, error_message, first_exception, is_internal_error
 from lxdnode.node.instances import db as instance_db
@@ -296,9 +297,9 @@ class Runner:
         for driver in self.drivers.values():
             driver.remove_files(old)
 
-    async def disk_usage(self, instance: Expanded) -> int | None:
-        """Return the disk usage of an instance's volume in bytes, or None if the storage driver cannot report it."""
-        return await self._storage.usage(instance.record)
+    async def disk_usage(self, instance: Expanded) -> Usage | None:
+        """Return the disk usage of an instance's volume, or None if that is unknown."""
+        return await self._storage.usage(instance.id, instance.record)
 
     async def start(
         self,

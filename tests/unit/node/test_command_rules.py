@@ -64,13 +64,13 @@ def _fields(names: str, value: object) -> dict[str, Any]:
 
 
 ROW: dict[str, Any] = (
-    _fields("name project instance network pool group username email entity_type kind type role status", NAME)
+    _fields("name project instance network pool group username email entity_type kind type category role status", NAME)
     | _fields("server_name location target standby", MEMBER)
     | _fields("description message error reason request problem", TEXT)
     | _fields("at created_at deleted_at expires_at verified_at pruned_at last_sent_at since until", TIME)
     | _fields("last_backup_at next_backup_at replica_taken_at", TIME)
     | _fields("address listen_address", ADDRESS)
-    | _fields("size added index replica_age", 1)
+    | _fields("size used added index replica_age", 1)
     | _fields("volumes uncovered diverged copies permissions used_by ports changes events", [])
     | _fields("config identities devices", {})
     | _fields("damage certificate source", "")
@@ -87,6 +87,7 @@ RESPONSES: dict[str, Any] = {
     "/1.0/cluster/members/[^/]+/evacuation": {"instances": [ROW], "addresses": [ROW]},
     "/1.0/metadata/storage-drivers": list(DRIVERS.values()),
     "/1.0/storage-pools": [],
+    "/1.0/storage-pools/[^/]+/usage": {"contents": [ROW]},
     "/internal/backup-recovery/plan": _fields("pools steps lost configuration", [])
     | {"is_begun": False, "created_at": 1},
     "/internal/cluster/recover": [f"instance {NAME} of {MEMBER}"],
@@ -132,7 +133,7 @@ class Stream(io.StringIO):
 def _respond(_client: Client, method: str, path: str, body: Any = None) -> Any:
     if isinstance(body, dict) and body.get("dry_run"):
         return {"plan": [STEP]}
-    if method != "GET" and "dry_run" not in path and not path.endswith("/plan"):
+    if method != "GET" and "dry_run" not in path and not re.search(r"/plan$|/usage\?", path):
         raise Changed(path)
     bare = path.partition("?")[0]
     return copy.deepcopy(next(value for pattern, value in RESPONSES.items() if re.fullmatch(pattern, bare)))

@@ -7,7 +7,7 @@ import pytest
 
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.failover import copies, db
-from lxdnode.node.records.failover import Divergence, VolumeRef
+from lxdnode.node.records.failover import Divergence, VolumeRef, suffix_of
 
 SUFFIX = "-diverged-20270131-120000"
 LEFT = Divergence("id", "db", SUFFIX, (VolumeRef("id", "default", Kind.CONTAINER, "db"),))
@@ -36,7 +36,7 @@ def test_only_data_that_may_be_missing_is_shown(changes: dict[str, object], is_k
     [(f"db{SUFFIX}", SUFFIX), (f"db{SUFFIX}/snap0", SUFFIX), (f"db/snap{SUFFIX}", ""), ("db-diverged-copy", "")],
 )
 def test_volume_that_was_set_aside_is_recognized(name: str, suffix: str) -> None:
-    assert copies.suffix_of(name) == suffix
+    assert suffix_of(name) == suffix
 
 
 @pytest.mark.parametrize(

@@ -73,7 +73,7 @@ export interface Editable {
 // The daemon builds the following as dictionaries, so the OpenAPI document lacks them. These are the fields that we use.
 
 export type InstanceState = Omit<Schemas["State"], "disk" | "network"> & {
-  disk: Record<string, { usage: number; total: number }>;
+  disk: Record<string, { usage: number; total: number; measured_at?: string }>;
   network: Record<string, Pick<Schemas["NetworkState"], "addresses" | "counters" | "hwaddr">> | null;
 };
 

@@ -63,6 +63,12 @@ export function Trash() {
               { title: "Type", text: (row) => row.type },
               { title: "Pool", text: (row) => row.pool, minor: true },
               ...(isClustered ? [{ title: "Member", text: (row: TrashEntry) => row.location, minor: true }] : []),
+              {
+                title: "Used",
+                number: (row) => row.used ?? undefined,
+                render: (row) =>
+                  row.used === null ? "" : format.bytes(row.used) + format.estimateAge(row.measured_at),
+              },
               { title: "Snapshots", text: (row) => String(row.snapshots), minor: true },
               { title: "Deleted", text: (row) => row.deleted_at, render: (row) => format.time(row.deleted_at) },
               {

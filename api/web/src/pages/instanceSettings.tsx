@@ -303,9 +303,9 @@ function Storage(props: Props) {
     return <Link to={link(page)}>{`${volume.pool}/${volume.name}`}</Link>;
   };
   const size = ([name, device]: Device) => {
-    const { usage = 0, total = 0 } = state?.disk?.[name] ?? {};
+    const { usage = 0, total = 0, measured_at } = state?.disk?.[name] ?? {};
     const limit = settings.showSize(sizeOf(device)) || (total > 0 ? format.bytes(total) : "");
-    if (usage > 0) return limit ? `${format.bytes(usage)} of ${limit}` : `${format.bytes(usage)} used`;
+    if (usage > 0) return `${format.bytes(usage)} ${limit ? `of ${limit}` : "used"}${format.estimateAge(measured_at)}`;
     return limit || (device.pool && (name === rootName || volumeOf(device)) ? "The pool's default" : "");
   };
   return (

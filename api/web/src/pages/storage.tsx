@@ -315,8 +315,9 @@ function VolumeUsage({ pool, volume }: VolumeProps) {
   if (!data) return <span className="muted">Unknown</span>;
   if (!data.usage)
     return <span className="muted">Not measured{volume.config.size && `, size ${volume.config.size}`}</span>;
-  const { used, total } = data.usage;
-  return total ? <Meter label="Used" {...share(used, total)} /> : `${format.bytes(used)}, no limit`;
+  const { used, total, measured_at } = data.usage;
+  const age = format.estimateAge(measured_at);
+  return total ? <Meter label={`Used${age}`} {...share(used, total)} /> : `${format.bytes(used)}${age}, no limit`;
 }
 
 /** The fields for the pool and the member of a volume. A shared pool needs no member. */
