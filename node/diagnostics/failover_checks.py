@@ -10,11 +10,13 @@ from lxdnode.node.failover import copies, full_pools, replica_db, status
 from lxdnode.node.failover.leftovers import Located
 from lxdnode.node.failover.manager import Failover
 from lxdnode.node.instances import failover_policy, groups
+from lxdnode.node.members import db as member_db
 from lxdnode.node.records.failover import FAILING_OVER, LEASES, suffix_of
 from lxdnode.node.records.instance_keys import FAILOVER_STANDBY, LEFT_FULL_POOL
 from lxdnode.node.records.instances import INSTANCES, Expanded, expand
 from lxdnode.node.records.lifecycle_events import url
 from lxdnode.node.records.projects import project_flag, qualify
+from lxdnode.node.storage import pool_contents
 
 _REMEDY = 'Fix that cause. "lxd-node failover list" shows the state of all protected instances'
 _RECENT = timedelta(days=1)
@@ -83,10 +85,12 @@ def _lack_of_space(
         remedy += f', or move the instance with "{move}"' if target else ""
     else:
         remedy += ". The instance gets another standby by itself as soon as any member has room"
+    member = member_db.get_by_name(context.view, pool.location).number
+    contents = pool_contents.describe(context.require_daemon().node.members, member, pool.name)
     return Finding(
         FindingType.PROTECTED_INSTANCE_LACKS_SPACE,
         "high",
-        f'Instance "{instance.qualified_name}": {current.message}',
+        ". ".join(filter(None, (f'Instance "{instance.qualified_name}": {current.message}', contents))),
         remedy,
         instance.qualified_name,
         url("instances", instance.name, project=instance.project),

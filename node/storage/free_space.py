@@ -11,6 +11,7 @@ from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.usage import Space
 from lxdnode.node.members.db import is_clustered
 from lxdnode.node.state import Node
+from lxdnode.node.storage.pool_contents import PoolContents
 from lxdnode.node.storage.pools import Pools
 
 _TOLERANCE = 1 / 16
@@ -33,9 +34,10 @@ def _levels(space: Space) -> tuple[bool, bool]:
 class FreeSpace:
     """Keeps `Members.own_pool_space` current. Shared pools are left out, because they are the same for all members."""
 
-    def __init__(self, node: Node, pools: Pools) -> None:
+    def __init__(self, node: Node, pools: Pools, contents: PoolContents) -> None:
         self._node = node
         self._pools = pools
+        self._contents = contents
         self._measured_at = defaultdict[str, float](lambda: -math.inf)
 
     async def poll(self) -> None:
@@ -49,6 +51,7 @@ class FreeSpace:
         previous = node.members.own_pool_space
         node.members.own_pool_space = {pool: space for pool, space in spaces.items() if space}
         if any(_levels(space) != _levels(spaces.get(pool) or space) for pool, space in previous.items()):
+            self._contents.wakeup.set()
             node.diagnostics_due.set()
 
     async def _space_to_report(self, driver: Driver) -> Space | None:

@@ -17,7 +17,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.directories import open_directory
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Driver, Volume
-from lxdnode.drivers.storage.btrfs import nesting, staging, streams, subvolumes
+from lxdnode.drivers.storage.btrfs import nesting, space, staging, streams, subvolumes
 from lxdnode.drivers.storage.btrfs.nesting import NestedSubvolume
 from lxdnode.drivers.storage.replicas import REPLICA_PREFIX, Captured, Replicas
 
@@ -99,7 +99,8 @@ class BtrfsReplicas(Replicas):
         await _complete(area.path / name, nested)
 
     async def size(self, set_name: str, name: str) -> int:
-        return await fsutil.allocated_size(self._area(set_name).path / name)
+        parts = await trio.Path(self._area(set_name).path, name).glob(f"{_TOP}*")
+        return await space.taken_by(self._pool.mount_point, list(map(Path, parts)))
 
     async def mark_received(self, set_name: str, name: str) -> None:
         area = self._area(set_name)

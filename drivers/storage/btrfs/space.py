@@ -60,6 +60,12 @@ def _version(volume: Path) -> tuple[int, bytes]:
     return own, digest.digest()
 
 
+async def taken_by(pool: Path, paths: Sequence[Path]) -> int:
+    """Return the bytes that some subvolumes take together, including data that they share with others."""
+    numbers = await trio.to_thread.run_sync(lambda: [subvolumes.identify(path).number for path in paths])
+    return sum(map(sum, await _count(pool, numbers, _VOLUME_TIMEOUT)))
+
+
 async def by_category(pool: Path, volumes: Mapping[Path, Category]) -> Counter[Category]:
     """Return the bytes of file data in each category of volumes. The volumes in `OTHER` are not read."""
     ordered = await trio.to_thread.run_sync(_in_order, volumes)

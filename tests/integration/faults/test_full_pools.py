@@ -119,10 +119,10 @@ def wait_for_standby(api: Daemon, member: str) -> None:
     wait_for_status(api, status="Protected", standby=member)
 
 
-def finding_on(member: Daemon, code: str) -> dict[str, Any]:
+def finding_on(member: Daemon, code: str, text: str = "") -> dict[str, Any]:
     def find() -> dict[str, Any] | None:
         findings = failover.findings_of(member)
-        return next((finding for finding in findings if finding["code"] == code), None)
+        return next((finding for finding in findings if finding["code"] == code and text in finding["message"]), None)
 
     return dict(within(60, f"the finding {code}", find))
 
@@ -142,16 +142,11 @@ def kill_host(api: Daemon, member: Daemon) -> None:
 def test_full_standby_is_reported_and_replaced(cluster: Cluster, writer: rows.Writer) -> None:
     api = cluster[3]
     with filled(cluster[2]):
-        api.lxc("cluster", "set", "m3", "scheduler.instance=manual")
-        try:
-            # m3 may have become the standby first.
-            with filled(cluster[3]):
-                full = wait_for_status(api, "has no room for its replica", status="Degraded")["full_pool"]
-                assert full["name"] == POOL and full["location"] in ("m2", "m3")
-                finding = finding_on(cluster[1], "protected_instance_lacks_space")
-                assert f'pool "{POOL}" on {full["location"]}' in finding["message"]
-        finally:
-            api.lxc("cluster", "unset", "m3", "scheduler.instance")
+        with filled(cluster[3]):
+            full = wait_for_status(api, "has no room for its replica", status="Degraded")["full_pool"]
+            assert full["name"] == POOL and full["location"] in ("m2", "m3")
+            finding = finding_on(cluster[1], "protected_instance_lacks_space", "That pool holds: volumes")
+            assert f'pool "{POOL}" on {full["location"]}' in finding["message"]
         wait_for_standby(api, "m3")
         writer.wait_for_rows("m1")
         safe = set(writer.acknowledged)
