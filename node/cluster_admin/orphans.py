@@ -224,6 +224,9 @@ class Orphans:
         target = driver.path(Volume(orphan.volume.kind, instance))
         if link.is_symlink() and link.readlink() == target and not target.exists():
             link.unlink()
+        if not isinstance(driver, RecoverableDriver):  # Such a driver stores a description in the volume itself.
+            async with self._storage.mount_lock(orphan.pool):
+                await trio.to_thread.run_sync(recovery_files.delete_stale_descriptions, driver.mount_point)
 
     async def _find_all(self) -> list[_Orphan]:
         return [_Orphan(*orphan) for orphan in await true_orphans(self._node, self._storage.all_orphans)]
