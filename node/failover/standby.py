@@ -38,7 +38,7 @@ from lxdnode.node.records.storage import POOLS, volume_prefix
 from lxdnode.node.state import Node
 from lxdnode.node.storage import deletions, recovery_files
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.retirement import original_of
+from lxdnode.node.storage.retirement import NoOriginal, original_of
 from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)
@@ -268,7 +268,10 @@ class Standby:
         if not replica.copies and original_of(node.store.view(), replica.successor or id) is None:
             await self._transact(retire)
             return deletions.Scratch()
-        return await self._storage.retirement.retire([replica.successor or id], retire, "retire a replica")
+        try:
+            return await self._storage.retirement.retire([replica.successor or id], retire, "retire a replica")
+        except NoOriginal:  # The next attempt finds the replica discarded, or keeps it as an orphan.
+            raise Unavailable("The volume has just lost its record") from None
 
     def _is_lost(self, id: str, replica: Replica) -> bool:
         """Return whether a replica has data whose volume has lost its record, although no user has deleted it."""

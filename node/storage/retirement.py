@@ -97,8 +97,16 @@ class Retirement:
         await store.confirm()
         originals = _originals(store.view(), ids)
         holders = sorted({original.member for original in originals})
-        for holder in holders:
-            await self._ask(holder, [original.volume for original in originals if original.member == holder])
+        try:
+            for holder in holders:
+                await self._ask(holder, [original.volume for original in originals if original.member == holder])
+        except Unavailable:
+            raise
+        except NodeError:  # A volume that a user has just deleted or moved must not be reported as lost.
+            await store.confirm()
+            if _originals(store.view(), ids) != originals:
+                raise Unavailable("A volume has moved while its member was asked about it") from None
+            raise
 
         def retire(tx: Tx) -> None:
             if _originals(tx, ids) != originals:
