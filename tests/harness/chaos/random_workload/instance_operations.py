@@ -366,8 +366,7 @@ def update_image(g: Generator) -> Operation:
         f"update {one.label} to {tag} volumes={with_volumes}",
         request("POST", url(one, "/update"), body),
         [] if tag == "bad" else [installed],
-        failed=[prepared],
-        torn=[partial(prepared, count=count) for count in range(volumes)],
+        failed=[partial(prepared, count=count) for count in range(volumes + 1)],  # Any snapshot can be refused.
         members=[one.member],
         is_alone=tag == "bad",
     )
