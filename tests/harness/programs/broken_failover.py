@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from lxdnode.drivers.fence import process
 from lxdnode.node.errors import NodeError
-from lxdnode.node.failover import takeover_db
+from lxdnode.node.failover import full_pools, takeover_db
 from lxdnode.node.failover.diverged import DivergedData
 from lxdnode.node.failover.replication import ReplicaRequest
 from lxdnode.node.failover.standby import Standby
@@ -45,11 +45,16 @@ def _start_a_process() -> None:
     takeover_db.finish = run_a_program
 
 
+def _ignore_free_space() -> None:
+    full_pools.pool_without_room = returning("")
+
+
 PATCHES: dict[str, Callable[[], None]] = {
     "runs twice": _never_fence,
     "deleted the last copy": _delete_diverged_data,
     "stays in a passing phase": _never_finish_a_takeover,
     "does not settle": _refuse_replicas_after_a_failover,
+    "ignores a full pool": _ignore_free_space,
     "missing fake": _start_a_process,
 }
 """Each patch, by the kind of the fault that it must cause."""

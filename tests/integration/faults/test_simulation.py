@@ -61,7 +61,8 @@ def test_scenario(file: Path) -> None:
 
 @pytest.mark.parametrize("fault", PATCHES)
 def test_broken_failover_is_noticed(fault: str) -> None:
-    assert outcomes(simulate("--scenario", FAILOVER, "--timings=1", "--patience=20", broken=fault)) == [fault]
+    scenario = SCENARIOS / "full-standby-is-replaced.yaml" if fault == "ignores a full pool" else FAILOVER
+    assert outcomes(simulate("--scenario", scenario, "--timings=1", "--patience=20", broken=fault)) == [fault]
 
 
 def test_replay_explains_a_fault_and_shrinks_its_steps(tmp_path: Path) -> None:

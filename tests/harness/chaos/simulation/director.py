@@ -15,6 +15,8 @@ _LONGEST_HOLD = 2.0
 _AFTERMATH = 1.0
 """Seconds after the end of the earlier events in which a point still counts, such as one in a daemon's recovery."""
 _INSTANT = 1e-6
+_CHECK_TIME = 2.0
+"""Seconds that the check of a full pool may take."""
 
 
 class Director:
@@ -22,16 +24,19 @@ class Director:
 
     Args:
         send: Sends the step's request with an index through a member, and waits for the answer.
+        check_full_pool: Called shortly before a pool gets its space back, with its host and the seconds for which it
+            has been full, if that is the only fault of the step.
 
     Attributes:
         struck: The faults that have happened, each with its host. A host has only one at a time.
         missed_points: The number of events whose point no task has reached. They have begun after all others.
     """
 
-    def __init__(self, send: Callable[[int, str], None]) -> None:
+    def __init__(self, send: Callable[[int, str], None], check_full_pool: Callable[[Host, float], None]) -> None:
         self.struck: list[tuple[HostFault, Host]] = []
         self.missed_points = 0
         self._send = send
+        self._check_full_pool = check_full_pool
         self._requests = 0
         self._actors: list[Actor] = []
         self._changed = Signal()
@@ -92,7 +97,14 @@ class Director:
         host = self._here if event.member == HERE else hosts[event.member]
         if host in self._faulty and not self._faulty[host].has_ended:
             return self._faulty[host]
+        if event.kind == host_faults.FULL_POOL and event.seconds > _CHECK_TIME:
+            self._actors.append(Actor(partial(self._watch_full_pool, host, event.seconds - _CHECK_TIME), self._changed))
         world.note(host.name, f"{event.kind} for {event.seconds} s")
         self.struck.append((event, host))
         self._faulty[host] = Actor(partial(host_faults.KINDS[event.kind].strike, host, event.seconds), self._changed)
         return self._faulty[host]
+
+    def _watch_full_pool(self, host: Host, seconds: float) -> None:
+        sleep(seconds)
+        if len(self.struck) == 1:
+            self._check_full_pool(host, seconds)

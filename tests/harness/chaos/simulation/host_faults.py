@@ -15,6 +15,7 @@ BRIEF = 1.0
 """A member that is away for at most this many seconds keeps its lease."""
 STALL = "stall"
 """A hang that is too short to count as a fault. The daemon then reads two requests in one pass of its event loop."""
+FULL_POOL = "full_pool"
 _SHUTDOWN_TIMEOUT = 200
 
 
@@ -102,7 +103,7 @@ KINDS = {
     "shutdown": Kind(shutdown, 1.5, Disturbance.FAILOVER),
     "partition": Kind(partition, 2, Disturbance.LOSS),
     "broken_link": Kind(broken_link, 1, Disturbance.LOSS),
-    "full_pool": Kind(full_pool, 1, Disturbance.FAILOVER),
+    FULL_POOL: Kind(full_pool, 1, Disturbance.FAILOVER),
     "storage_error": Kind(storage_error, 3, Disturbance.FAILOVER),
 }
 

@@ -172,7 +172,10 @@ class Planner:
     def _fault(self, operation: Operation) -> HostFault:
         member = self._rng.choice([*operation.members, *operation.members, self._rng.choice(MEMBERS)])
         seconds = self._rng.uniform(*self._weighted({(0.1, host_faults.BRIEF): 6, (2, 7): 1, (9, 15): 3}))
-        return HostFault(kind=self._weighted(self._fault_weights), member=member, seconds=round(seconds, 2))
+        kind = self._weighted(self._fault_weights)
+        if kind == host_faults.FULL_POOL and seconds > host_faults.BRIEF:
+            seconds *= 3  # A pool stays full for longer than a host is away, and the cluster takes longer to react.
+        return HostFault(kind=kind, member=member, seconds=round(seconds, 2))
 
     def _choose_moment(self, event: Request | HostFault, previous: Request | HostFault) -> None:
         """Decide when an event begins, relative to the one before it."""

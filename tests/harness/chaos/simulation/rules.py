@@ -1,10 +1,10 @@
-"""Rules 3 and 4: no record stays in a passing phase, and the cluster settles. Both look behind the API.
+"""Rules 3 to 5: no record stays in a passing phase, the cluster settles, and it reacts to a full pool.
 
 The fake containers check rule 1 at each start, and deletions.py checks rule 2.
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 from lxdnode.node.records.failover import DIVERGENCES, HANDOVERS
@@ -19,6 +19,9 @@ from tests.harness.chaos.simulation.host import hosts
 
 PASSING_PHASE = "stays in a passing phase"
 UNSETTLED = "does not settle"
+FULL_POOL_IGNORED = "ignores a full pool"
+_NOTICED_AFTER, _REPLACED_AFTER = 10, 30
+"""Seconds for which a pool may be full before the status says so, and before its replicas are on another member."""
 Status = dict[str, Any]
 """An entry of `GET /1.0/cluster/failover`."""
 _TABLES_WITH_PHASES: dict[str, Table[Any]] = {
@@ -89,3 +92,21 @@ def _has_replica(member: str, item: Item) -> bool:
         return False
     copies = hosts[member].directory.glob(f"storage-pools/{FAST}/images/.replica-*/*/0")
     return any(markers_in(copy, item.kind) == item.data for copy in copies)
+
+
+def full_pool_problems(
+    model: Model, statuses: list[Status], online: Collection[str], full: str, seconds: float
+) -> Iterator[str]:
+    """Describe what is wrong with the protection after the pools of the member `full` have been full for some time.
+
+    Args:
+        online: The names of the members that are online and not evacuated.
+    """
+    for status in statuses if seconds >= _NOTICED_AFTER else ():
+        instance = model.instance(status["project"], status["name"])
+        if status["status"] == "Protected" and full in (status["location"], status["standby"]):
+            yield f"{status['name']} is Protected, although the pool of {full} is full: {status}"
+        has_spare = bool(set(online) - {full, status["location"]}) and status["location"] != full
+        is_due = seconds >= _REPLACED_AFTER and has_spare and instance is not None and can_fail_over(model, instance)
+        if is_due and status["standby"] == full:
+            yield f"{status['name']} still has its standby on {full}, whose pool is full: {status}"

@@ -1,4 +1,4 @@
-"""The workload on the simulated cluster: its steps come from a seed or a scenario, and four more rules are checked."""
+"""The workload on the simulated cluster: its steps come from a seed or a scenario, and five more rules are checked."""
 
 from collections.abc import Collection, Iterator, Sequence
 from functools import partial
@@ -11,6 +11,7 @@ from tests.harness.chaos.random_workload.site import call, until
 from tests.harness.chaos.simulation import host_faults, rules
 from tests.harness.chaos.simulation.deletions import DeletionWatch
 from tests.harness.chaos.simulation.director import Director
+from tests.harness.chaos.simulation.host import Host
 from tests.harness.chaos.simulation.planner import Plan, Planner
 from tests.harness.chaos.simulation.scenario import Request, Step
 from tests.harness.chaos.simulation.site import SimulatedSite
@@ -74,7 +75,7 @@ class SimulatedWorkload(Workload):
         return self._step(group, partial(self._perform, step, group))
 
     def _perform(self, step: Step, group: Sequence[Operation]) -> Disturbance:
-        director = Director(lambda index, member: self._send(group[index], member))
+        director = Director(lambda index, member: self._send(group[index], member), self._check_full_pool)
         director.perform(step)
         self._report.counts["missed points"] += director.missed_points
         for fault, host in director.struck:
@@ -144,6 +145,12 @@ class SimulatedWorkload(Workload):
 
     def _statuses(self) -> list[rules.Status]:
         return list(call(self._site.members[self._rotating_member], "GET", "/1.0/cluster/failover"))
+
+    def _check_full_pool(self, host: Host, seconds: float) -> None:
+        members = call(self._site.members[self._rotating_member], "GET", "/1.0/cluster/members?recursion=1")
+        online = {member["server_name"] for member in members if member["status"] == "Online"}
+        for problem in rules.full_pool_problems(self._model, self._statuses(), online, host.name, seconds):
+            world.violate(rules.FULL_POOL_IGNORED, problem)
 
     def _check_phases(self) -> None:
         stuck = rules.passing_records()
