@@ -1,6 +1,7 @@
-"""Measure what protection costs a busy database and many idle containers, and how soon those return after a failure."""
+"""Measure what protection costs a database and many idle containers, also after reboots, failures and a full pool."""
 
 import argparse
+import itertools
 import os
 import re
 import shutil
@@ -11,6 +12,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Set
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple
@@ -22,6 +24,7 @@ from tests.harness import failover
 from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.debian import debian
 from tests.harness.servers import BRIDGE, host_of
+from tests.harness.workloads import service
 from tests.harness.workloads.pgbench import PgbenchDatabase
 
 _DATABASE = "db"
@@ -29,6 +32,8 @@ _POSTGRES = ("runuser", "-u", "postgres", "--")
 _THRESHOLD = 15
 _SETTLE = 22.0
 """Seconds for two rounds of replication, which send what the containers wrote while they booted."""
+_REBOOT = 20.0
+"""Seconds for which a host that reboots is away."""
 
 
 class Row(NamedTuple):
@@ -158,7 +163,68 @@ def _answering(member: Daemon, skipped: Set[str] = frozenset()) -> set[str]:
     }
 
 
-_SUITES = {"pgbench": _pgbench, "idle": _idle}
+def _reboots(cluster: Cluster, options: argparse.Namespace) -> Iterator[Row]:
+    size = options.data << 20
+    ledger = service.Service(cluster)
+    fill = f"head -c {size} /dev/urandom > /data/archive && sync"
+    cluster[1].lxc("exec", service.NAME, "--", "sh", "-c", fill, timeout=1800)
+    cluster[1].call("POST", f"/1.0/instances/{service.NAME}/replica", None, timeout=1800)
+    with ledger:
+        for member, api in zip(cluster.members, [cluster[2], cluster[3], cluster[1]], strict=True):
+            ledger.wait_for_rows()
+            current = failover.wait_protected(api, service.NAME, 600)
+            role = {current["location"]: "the database", current["standby"]: "its replica"}.get(member.name, "neither")
+            before = failover.received_bytes(cluster)
+            member.command("shutdown")
+            ledger.wait_for_rows()
+            time.sleep(_REBOOT)
+            returned = time.monotonic()
+            member.start().wait_ready()
+            failover.wait_protected(api, service.NAME, 600)
+            seconds = time.monotonic() - returned
+            share = (failover.received_bytes(cluster) - before) / size
+            yield Row(
+                f"data sent for the reboot of {member.name}, with {role}", f"{share:.2%}", "at most 5%", share <= 0.05
+            )
+            yield Row(
+                f"from the start of {member.name} until protection", f"{seconds:.1f} s", "at most 30 s", seconds <= 30
+            )
+            failover.wait_for_voters(cluster)
+        lost = len(ledger.lost_rows(ledger.wait_for_rows()))
+        yield Row("rows lost in the reboots", str(lost), "0", not lost)
+
+
+def _full_standby(cluster: Cluster, _options: argparse.Namespace) -> Iterator[Row]:
+    with service.Service(cluster) as ledger:
+        full = failover.status(cluster[1], service.NAME)["standby"]
+        api = next(member for member in cluster.members if member.name == full)
+        api.lxc("storage", "volume", "create", "default", "filler", f"--target={full}")
+        _fill(api.mounted / "storage-pools/default/custom/default_filler")
+        filled = time.monotonic()
+        within(300, "another standby", lambda: failover.wait_protected(api, service.NAME, 300)["standby"] != full)
+        yield Row("from a full standby until protection on another", f"{time.monotonic() - filled:.1f} s")
+        time.sleep(_SETTLE)
+        ledger.wait_for_rows()
+        cluster.switch.cut(1)
+        killed = time.monotonic()
+        failover.power_off(cluster[1])
+        failover.wait_running(api, service.NAME, not_on=cluster[1])
+        lost = ledger.lost_rows(ledger.wait_for_rows())
+        seconds = killed - min((ledger.acknowledged[id] for id in lost), default=killed)
+        yield Row(
+            "writes lost when its host then dies", f"{seconds:.1f} s, {len(lost)} rows", "at most 15 s", seconds <= 15
+        )
+
+
+def _fill(directory: Path) -> None:
+    """Allocate all free space of a btrfs pool. Nothing is written, so its loop file stays small."""
+    for size in (1 << 30, 32 << 20, 1 << 20):
+        with (directory / str(size)).open("wb") as file, suppress(OSError):
+            for offset in itertools.count(0, size):
+                os.posix_fallocate(file.fileno(), offset, size)
+
+
+_SUITES = {"pgbench": _pgbench, "idle": _idle, "reboots": _reboots, "full-standby": _full_standby}
 
 
 def main() -> None:
@@ -170,23 +236,26 @@ def main() -> None:
     parser.add_argument("--scale", type=int, default=10, help="of pgbench's database")
     parser.add_argument("--volume", action="store_true", help="attach a volume, so that each capture freezes the guest")
     parser.add_argument("--containers", type=int, default=50)
+    parser.add_argument("--data", type=int, default=5 << 10, help="MiB in the volume of the database that is rebooted")
     options = parser.parse_args()
+    is_missed = False
+    print("| Measurement | Result | Target |\n|---|---|---|")
+    for row in itertools.chain.from_iterable(_run(name, options) for name in options.suites):
+        is_missed |= row.is_met is False
+        print(f"| {row.name} | {row.value} | {row.target}{' (missed)' * (row.is_met is False)} |", flush=True)
+    sys.exit(is_missed)
+
+
+def _run(suite: str, options: argparse.Namespace) -> Iterator[Row]:
+    """Run a suite on a cluster of its own, because some suites kill a host."""
     directory = Path(tempfile.mkdtemp(prefix="lxdn-bench-", dir="/tmp"))
     directory.chmod(0o711)
     cluster = Cluster(directory, 3, f"lb{os.getpid():x}")
-    is_missed = False
-    print("| Measurement | Result | Target |\n|---|---|---|")
     try:
         with failover.failover_cluster(cluster, unified(assemble(find_busybox())), _THRESHOLD):
-            for suite in (suite for name, suite in _SUITES.items() if name in options.suites):  # The last kills a host.
-                for row in suite(cluster, options):
-                    is_missed |= row.is_met is False
-                    print(
-                        f"| {row.name} | {row.value} | {row.target}{' (missed)' * (row.is_met is False)} |", flush=True
-                    )
+            yield from _SUITES[suite](cluster, options)
     finally:
         shutil.rmtree(directory, ignore_errors=True)
-    sys.exit(is_missed)
 
 
 if __name__ == "__main__":
