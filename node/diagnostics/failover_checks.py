@@ -29,6 +29,8 @@ async def check_failover(context: Context) -> list[Finding]:
         # The check of the members names the instances. What is found here would be notified when it is no longer true.
         raise Skip("the check requires a quorum")
     findings = [*_instances(context, failover), *_recent_failovers(context), *_diverged_data(context)]
+    own = status.requested(context.view, context.member)
+    findings += [_left_full_pool(instance) for instance in own if LEFT_FULL_POOL in instance.status.volatile]
     if failover.lease.error:
         message = f"This member's protected instances are at risk: {failover.lease.error}"
         findings.append(Finding(FindingType.LEASE_PROBLEM, "high", message, _REMEDY))
@@ -48,8 +50,6 @@ def _instances(context: Context, failover: Failover) -> Iterator[Finding]:
         current, errors = status.status_of(view, instance, context.require_daemon().node.members), failover.errors(id)
         if current.unencrypted_pool and id in own:
             yield _unencrypted_replica(instance, current)
-        if id in own and LEFT_FULL_POOL in instance.status.volatile:
-            yield _left_full_pool(instance)
         if id in own and current.full_pool and current.status in ("Degraded", "Unprotected"):
             yield _lack_of_space(context, instance, current, current.full_pool)
             continue

@@ -74,7 +74,7 @@ def writer(cluster: Cluster) -> Iterator[rows.Writer]:
     api.delete(f"{VOLUMES}/data")
     failover.discard_diverged(api)
     for member in cluster.members:
-        within(60, "no diverged data", lambda member=member: not failover.diverged_volumes(member))
+        within(60, "no old data", lambda member=member: not list(filler_of(member).parent.glob("default_data*")))
         within(120, f"{member.name} has room", lambda member=member: free_space(member) > 300 * MIB)
 
 
@@ -142,7 +142,7 @@ def kill_host(api: Daemon, member: Daemon) -> None:
 def test_full_standby_is_reported_and_replaced(cluster: Cluster, writer: rows.Writer) -> None:
     api = cluster[3]
     with filled(cluster[2]):
-        with filled(cluster[3]):
+        with filled(cluster[3]):  # Until this one is full too, it may become the standby.
             full = wait_for_status(api, "has no room for its replica", status="Degraded")["full_pool"]
             assert full["name"] == POOL and full["location"] in ("m2", "m3")
             finding = finding_on(cluster[1], "protected_instance_lacks_space", "That pool holds: volumes")
@@ -187,10 +187,8 @@ def test_instance_leaves_its_full_pool_once(cluster: Cluster, writer: rows.Write
             remedy = finding_on(cluster[2], "protected_instance_lacks_space")["remedy"]
             assert f'"lxd-node move {NAME} --target m3"' in remedy
 
-            api.command("move", NAME, "--target", "m3", timeout=300)
+            api.command("move", NAME, "--target", "m3")
 
-            if api.get(URL)["status"] != "Running":  # It was between two restarts.
-                api.lxc("start", NAME, check=False)
             writer.wait_for_rows("m3")
             assert not writer.missing(api, NAME)
 
@@ -240,7 +238,7 @@ def test_reboot_sends_only_the_changes(cluster: Cluster, writer: rows.Writer) ->
     before = failover.received_bytes(cluster)
 
     for rebooted, other in ((cluster[1], "m2"), (cluster[2], "m1"), (cluster[2], "m1")):  # The last is a standby.
-        rebooted.command("shutdown", timeout=300)
+        rebooted.command("shutdown")
         writer.wait_for_rows(other)
         rebooted.start().wait_ready()
         wait_for_standby(api, rebooted.name)

@@ -64,6 +64,8 @@ def context_of(tx: Tx, member: int, *silent: int) -> Any:
     node.log.reports.return_value = {}
     node.members.has_lost_quorum.return_value = bool(missing)
     node.members.failed_pools.return_value = set()
+    node.members.pool_space.return_value = {}
+    node.members.replication_report.return_value = b""
     node.members.reachable.return_value = {1, 2, 3} - set(silent)
     return context
 

@@ -167,6 +167,7 @@ def test_forced_failover_starts_the_diverged_data_of_all() -> None:
 def test_work_for_each_instance_of_a_group_does_not_repeat_that_for_the_group() -> None:
     members = Mock(
         failed_pools=lambda _member: (),
+        pool_space=lambda _member: {},
         reachable=lambda: {1, 2, 3},
         replication_report=lambda _member: b"",
         has_lost_quorum=lambda: False,

@@ -13,7 +13,7 @@ from trio.testing import wait_all_tasks_blocked
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.storage.base import Volume
-from lxdnode.node.errors import NodeError, PreconditionFailed, Unavailable
+from lxdnode.node.errors import NodeError, NoSpace, PreconditionFailed, Unavailable
 from lxdnode.node.failover import db, losses, replica_db, replication, status
 from lxdnode.node.failover.inventory import copies_of
 from lxdnode.node.failover.replica_db import Transfer
@@ -47,6 +47,7 @@ from tests.harness.failover_database import Database, devices
 
 MEMBERS = Mock(
     failed_pools=lambda _member: (),
+    pool_space=lambda _member: {},
     reachable=lambda: {1, 2, 3},
     replication_report=lambda _member: b"",
     has_lost_quorum=lambda: False,
@@ -178,7 +179,7 @@ async def test_data_in_the_place_of_a_volume_ends_the_protection_until_it_is_gon
 
 
 @pytest.mark.parametrize(
-    ("message", "error"), [("failed to clone extents", PreconditionFailed), ("No space left on device", DriverError)]
+    ("message", "error"), [("failed to clone extents", PreconditionFailed), ("No space left on device", NoSpace)]
 )
 async def test_failed_increment_is_rejected_unless_the_pool_is_full(
     host: StandbyHost, message: str, error: type[Exception]
