@@ -88,7 +88,7 @@ class Intake:
         _check_size(arrival, size)
         self._sizes[arrival.set_name] = arrival.copy.name, size
 
-    def forget(self, set_name: str) -> None:
+    def note_deletion(self, set_name: str) -> None:
         """Forget the size of a replica that has been deleted."""
         self._sizes.pop(set_name, None)
 

@@ -250,7 +250,7 @@ class Standby:
                 reason = await self._reason_to_delete(id, replica)
                 volume = replica.copies[-1].volume.on_host if replica.copies else None
                 await prune_all(self._storage, RECEIVED + id, reason, volume=volume)
-                self._intake.forget(RECEIVED + id)
+                self._intake.note_deletion(RECEIVED + id)
                 await self._transact(delete)
 
     async def _reason_to_delete(self, id: str, replica: Replica) -> deletions.Reason:

@@ -215,10 +215,10 @@ def test_clones_cannot_fill_the_standby(cluster: Cluster, writer: rows.Writer) -
     before = free_space(cluster[2])
     block = (volume / "block").open("rb")
     with block, (volume / "clones").open("wb") as clones:
-        for number in range(200):
-            os.copy_file_range(block.fileno(), clones.fileno(), MIB, 0, number * MIB)
+        for number in range(1600):  # A stream has clones only for an extent with up to 1,024 references.
+            os.copy_file_range(block.fileno(), clones.fileno(), MIB // 8, 0, number * MIB // 8)
 
-    wait_for_status(api, "would take more than 60", status="Unprotected")
+    wait_for_status(api, "would take more than 62.91MB", status="Unprotected")
 
     within(40, "m2 has its space back", lambda: free_space(cluster[2]) > before - 65 * MIB)
     api.lxc("project", "set", "default", "limits.replica_size_ratio=20")
