@@ -182,6 +182,7 @@ async def receive_refresh(request: ApiRequest, source: Source, id: str, name: st
     """Start the operation that refreshes an existing instance from a migration, and return its 202 response."""
     refresh, requestor = request.services.instances.remote_copies.refresh, request.caller.author
     is_member = source.type == "copy"
+    is_admin = request.caller.is_admin
     with_snapshots = not (source.container_only or source.instance_only or "/" in source.source)
 
     async def work(_operation: Operation, sockets: MigrationSockets, report: ProgressCallback) -> None:
@@ -193,6 +194,7 @@ async def receive_refresh(request: ApiRequest, source: Source, id: str, name: st
             with_snapshots=with_snapshots,
             with_checkpoints=is_member,
             exclude_older=source.refresh_exclude_older,
+            is_admin=is_admin,
         )
 
     resources = {"containers": [instance_db.url(request.project, name)]}

@@ -482,6 +482,17 @@ class Driver(ABC):
                 )
                 undo.add(f"remove {target}", self.delete_volume, target)
 
+    async def snapshot_ids(self, snapshots: Collection[Volume]) -> dict[Volume, str]:
+        """Return the file system's own IDs of instance snapshots, leaving out those that have none or are unreadable.
+
+        A snapshot that has arrived as a native stream has the ID of its source. Two pools with a common ID can use that
+        snapshot as the base of incremental streams.
+        """
+        return {}
+
+    async def keep_snapshot_id(self, snapshot: Volume, id: str) -> None:  # noqa: B027  # Only btrfs has to be told.
+        """Give a snapshot that has just arrived as a native stream the ID of its source. An invalid ID is ignored."""
+
     async def sized_for_copy(self, target: Volume, source: Volume, origin: "Driver") -> Volume:
         """Return `target` with the configuration that it needs to hold a file-by-file copy of `source`."""
         return target

@@ -309,7 +309,7 @@ async def prepare_for_rsync(path: Path) -> None:
     """
     await trio.to_thread.run_sync(require_no_mounts, path)
     await trio.to_thread.run_sync(subvolumes.delete_below, path)
-    await trio.to_thread.run_sync(_clear_flags, path)
+    await trio.to_thread.run_sync(clear_flags, path)
     unsupported = ("(", "!", "-type", "d", "-links", "+1", "-o", "-path", _LONG_PATH_PATTERN, ")")
     await sandbox.run("find", "/tree", "-xdev", *unsupported, "-delete", writes={"/tree": path})
 
@@ -393,12 +393,13 @@ async def remove_in_threads(path: Path) -> None:
         try:
             await sandbox.run(*argv, writes={"/tree": path})
         except DriverError:  # Inode flags are rare, so they are looked for only in what find has left.
-            await trio.to_thread.run_sync(_clear_flags, path)
+            await trio.to_thread.run_sync(clear_flags, path)
             await sandbox.run(*argv, writes={"/tree": path})
     await trio.to_thread.run_sync(_remove_emptied, path)  # Blocks while a container is listing the directory.
 
 
-def _clear_flags(path: Path) -> None:
+def clear_flags(path: Path) -> None:
+    """Clear the immutable and append-only flags of all files in a tree. Blocks."""
     try:
         inode_flags.clear_tree(path)
     except OSError as error:

@@ -12,7 +12,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage.base import Driver, Freezer, Volume
+from lxdnode.drivers.storage.base import Driver, Freezer, Kind, Volume
 from lxdnode.drivers.storage.registry import REPLICATING, replicas_of
 from lxdnode.drivers.storage.replicas import Replicas
 
@@ -55,6 +55,9 @@ async def copy(
         for name, target in zip(names, targets, strict=True):
             undo.add(f"delete {target}", driver.delete_volume, target)
             await receiver.promote(received, name, target, accepts_any_size=False)
+        snapshots = {one: target for one, target in zip(sources, targets, strict=True) if target.kind is Kind.SNAPSHOT}
+        for source, id in (await origin.snapshot_ids(snapshots)).items():
+            await driver.keep_snapshot_id(snapshots[source], id)
 
 
 async def _plan_streams(sender: Replicas, set_name: str, names: Sequence[str]) -> dict[str, str]:

@@ -1,6 +1,7 @@
 """The interface to the send streams that LXD defines for optimized backups and migrations.
 
-There is one stream for each snapshot and one for the volume. Each holds only the difference from the previous one.
+There is one stream for each snapshot and one for the volume. Each holds only the difference from the previous one. In
+a refresh, the first holds the difference from a base: a snapshot that both sides have (`Driver.snapshot_ids`).
 """
 
 from abc import ABC, abstractmethod
@@ -9,6 +10,7 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
+from uuid import UUID
 
 import msgspec
 
@@ -22,11 +24,13 @@ class Subvolume(msgspec.Struct, frozen=True):
     Attributes:
         path: "/" for the volume itself, or the path of a nested btrfs subvolume.
         snapshot: Snapshot name, or "" for the current files.
+        parent: The UUID by which a btrfs stream refers to the base of a refresh, if it does.
     """
 
     path: str = "/"
     snapshot: str = ""
     readonly: bool = False
+    parent: UUID | msgspec.UnsetType = msgspec.UNSET
 
 
 @dataclass(frozen=True)
@@ -75,7 +79,14 @@ class StreamFormat(ABC):
 
     @abstractmethod
     def sending(
-        self, volumes: History, fits: Fits, freezer: Freezer | None = None, description: bytes = b""
+        self,
+        volumes: History,
+        fits: Fits,
+        freezer: Freezer | None = None,
+        description: bytes = b"",
+        *,
+        base: Volume | None = None,
+        keeps_ids: bool = False,
     ) -> AbstractAsyncContextManager[list[Stream]]:
         """Capture the current state of volumes, and yield their streams, which must be used in order.
 
@@ -83,11 +94,24 @@ class StreamFormat(ABC):
             fits: If this refuses the list of streams, nested subvolumes become directories.
             freezer: Freezes a container that runs on the last volume.
             description: Contents of the `backup.yaml` to send with the files, if any.
+            base: A snapshot of the volume that the receiver has too.
+            keeps_ids: The receiver is lxd-node, whose snapshots are to get the IDs of these.
         """
 
     @abstractmethod
-    async def receive(self, volumes: History, listed: Sequence[Subvolume], fetch: Fetch, validate: Validate) -> None:
-        """Create volumes from the streams that another server has `listed`."""
+    async def receive(
+        self,
+        volumes: History,
+        listed: Sequence[Subvolume],
+        fetch: Fetch,
+        validate: Validate,
+        base: Volume | None = None,
+    ) -> None:
+        """Create volumes from the streams that another server has `listed`.
+
+        Args:
+            base: This pool's copy of the sender's `base`. It is left unchanged.
+        """
 
     @abstractmethod
     async def unpack(self, volumes: History, nested: Sequence[Subvolume], tarball: Path, validate: Validate) -> None:

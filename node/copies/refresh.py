@@ -4,12 +4,15 @@ New snapshots and the new files are first received into pending snapshots. Marki
 the refresh: a crash before that leaves the previous copy, and after it the next daemon process finishes the refresh. As
 in LXD, the instance's configuration is left to the client.
 
+If both sides have a common snapshot on btrfs or ZFS, only the differences from it arrive, as native streams. Otherwise
+rsync updates a clone of the instance's files.
+
 A rebuild (API extension `instances_rebuild`) replaces the files in the same way, with those of an image.
 """
 
 import uuid
-from collections.abc import Awaitable, Callable, Collection, Sequence
-from contextlib import nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -21,10 +24,11 @@ import structlog
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.rollback import Rollback
-from lxdnode.drivers.storage import fsutil
+from lxdnode.drivers.storage import fsutil, native_copy
 from lxdnode.drivers.storage.base import Freezer, Hook, Kind, Volume, no_hook
 from lxdnode.drivers.storage.keys import format_keys
 from lxdnode.drivers.storage.refresh import Stage, delete_replaced_files, stage_for
+from lxdnode.drivers.storage.stream_format import Consumer, Fetch, Subvolume
 from lxdnode.node.errors import Invalid, NodeError, Unavailable
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import intents, snapshot_db
@@ -47,6 +51,7 @@ from lxdnode.node.storage import deletions
 from lxdnode.node.storage.deletions import Requested
 from lxdnode.node.storage.import_checks import trust_checkpoint, validate_volume
 from lxdnode.node.storage.manager import Storage
+from lxdnode.node.storage.optimized_transfer import newest_common_snapshot
 from lxdnode.node.storage.transfer import (
     LocalSource,
     Receiver,
@@ -61,18 +66,30 @@ logger = structlog.get_logger(__name__)
 _DISK_IDMAP = "volatile.last_state.idmap"
 
 
-class RefreshSource(Source, Protocol):
-    """The source of a refresh: an instance on this member, or an incoming migration."""
+class FilesSource(Source, Protocol):
+    """Where the new files of an instance come from."""
 
     @property
     def disk_idmap(self) -> str:
         """The ID map by which the source's files are shifted on disk."""
 
-    async def request(self, snapshots: Collection[str]) -> None:
-        """Announce which snapshots will be transferred."""
-
     async def validate(self, path: Path, snapshot: str) -> None:
         """Validate and sync the received files of a snapshot, or of the instance if `snapshot` is ""."""
+
+
+class RefreshSource(FilesSource, Protocol):
+    """The source of a refresh: an instance on this member, or an incoming migration."""
+
+    async def snapshot_ids(self, pool: str) -> Mapping[str, str]:
+        """Return the IDs of the source's snapshots by name, oldest first, or {} if it cannot send streams to a pool."""
+
+    async def request(self, snapshots: Collection[str], base: str) -> None:
+        """Announce which snapshots will be transferred, and the source's name of the base, or "" for rsync."""
+
+    def streams(
+        self, snapshots: Collection[str], base: str
+    ) -> AbstractAsyncContextManager[tuple[Sequence[Subvolume], Fetch]]:
+        """Yield the list of the streams that `request` has announced, and the function that fetches each of them."""
 
 
 class Refreshes:
@@ -117,7 +134,13 @@ class Refreshes:
             parts[""] = Volume(Kind.SNAPSHOT if "/" in name else Kind.CONTAINER, name)
             driver = self._storage.driver(record.pool)
             source = _LocalSource(
-                driver, parts, freezer, disk_idmap=instance.local.get(_DISK_IDMAP, "[]"), type=instance.type
+                driver,
+                parts,
+                freezer,
+                disk_idmap=instance.local.get(_DISK_IDMAP, "[]"),
+                type=instance.type,
+                storage=self._storage,
+                project=expand(view, id).project,
             )
             await self.refresh(id, source, snapshots, requestor, exclude_older=exclude_older)
 
@@ -149,11 +172,17 @@ class Refreshes:
             intent = RefreshIntent(
                 str(uuid.uuid4()), {key: snapshot.name for key, snapshot in gained.items()}, lost, source.disk_idmap
             )
-            await source.request(intent.gained.values())
-            receive = partial(self._receive, id, instance, intent, source, gained, requestor)
+            ids = await source.snapshot_ids(instance.pool)
+            names = [snapshot.name for snapshot in existing.values()] if ids else []
+            own_ids = await self._storage.streams.snapshot_ids(instance.pool, instance.qualified_name, names)
+            if base := newest_common_snapshot(ids, own_ids):
+                receive = partial(self._receive_streams, id, instance, intent, source, gained, requestor, ids, *base)
+            else:
+                receive = partial(self._receive, id, instance, intent, source, gained, requestor)
+            await source.request(intent.gained.values(), base[0] if base else "")
             await self._replace_files(id, intent, receive, requestor)
 
-    async def stage(self, id: str, stage: str, source: RefreshSource, requestor: str, trigger: str) -> Volume:
+    async def stage(self, id: str, stage: str, source: FilesSource, requestor: str, trigger: str) -> Volume:
         """Receive an instance's new files, as a step of a saga that holds its lock. `finish` must follow.
 
         Args:
@@ -273,7 +302,7 @@ class Refreshes:
         id: str,
         instance: Instance,
         intent: RefreshIntent,
-        source: RefreshSource,
+        source: FilesSource,
         gained: dict[str, Snapshot],
         requestor: str,
     ) -> None:
@@ -295,6 +324,36 @@ class Refreshes:
                 await receiver.run_pass(stage, "")
                 if layout_of(instance.type).has_disk:
                     await keep_disk_attribute(driver, root_volume(instance), stage.volume)
+
+    async def _receive_streams(
+        self,
+        id: str,
+        instance: Instance,
+        intent: RefreshIntent,
+        source: RefreshSource,
+        gained: dict[str, Snapshot],
+        requestor: str,
+        ids: Mapping[str, str],
+        source_base: str,
+        own_base: str,
+    ) -> None:
+        """Like `_receive`, with the differences from a common snapshot, whose name can differ between the two sides."""
+        driver = self._storage.driver(instance.pool)
+        volumes = {snapshot.name: _pending_volume(instance, key) for key, snapshot in gained.items()}
+        volumes[""] = _pending_volume(instance, intent.stage)
+        base = Volume(Kind.SNAPSHOT, f"{instance.qualified_name}/{own_base}")
+
+        async def validate(snapshot: str) -> None:
+            async with driver.mounted(volumes[snapshot]) as path:
+                await source.validate(path, snapshot)
+
+        for key, snapshot in {intent.stage: _stage_record(instance), **gained}.items():
+            await self._reserve(id, key, snapshot, requestor)
+        with interruptible():
+            async with source.streams(intent.gained.values(), source_base) as (listed, fetch):
+                await self._storage.streams.receive(instance.pool, volumes, listed, fetch, validate, ids, base)
+            if layout_of(instance.type).has_disk:
+                await keep_disk_attribute(driver, root_volume(instance), volumes[""])
 
     async def finish(self, id: str, requestor: str) -> None:
         """Finish or roll back an instance's unfinished refresh, if it has one. The caller must hold its lock."""
@@ -382,13 +441,38 @@ class Refreshes:
 
 @dataclass(frozen=True, kw_only=True)
 class _LocalSource(LocalSource):
-    """An instance or snapshot on this member as the source of a refresh."""
+    """An instance or snapshot on this member as the source of a refresh. `project` is that of the target."""
 
     disk_idmap: str
     type: str
+    storage: Storage
+    project: str
 
-    async def request(self, snapshots: Collection[str]) -> None:
+    async def snapshot_ids(self, pool: str) -> Mapping[str, str]:
+        target = self.storage.driver(pool)
+        has_streams = native_copy.is_possible(target, self.driver) and not target.shares_storage_with(self.driver)
+        if not has_streams or self.storage.disk_limit(pool, self.project).key:  # No quota could bound a stream.
+            return {}
+        snapshots = [name for name in self.parts if name]
+        return await self.storage.streams.snapshot_ids(self.driver.pool, self.parts[""].name, snapshots)
+
+    async def request(self, snapshots: Collection[str], base: str) -> None:
         pass
+
+    @asynccontextmanager
+    async def streams(self, snapshots: Collection[str], base: str) -> AsyncIterator[tuple[Sequence[Subvolume], Fetch]]:
+        volumes = {name: self.parts[name] for name in (*snapshots, "")}
+        sending = self.storage.streams.format_of(self.driver.pool).sending
+        async with sending(
+            volumes, lambda _listed: True, self.freezer, base=self.parts[base], keeps_ids=True
+        ) as streams:
+            remaining = iter(streams)
+
+            async def fetch(_subvolume: Subvolume, consume: Consumer) -> None:
+                async with aclosing(next(remaining).read()) as blocks:
+                    await consume(blocks)
+
+            yield [stream.subvolume for stream in streams], fetch
 
     async def validate(self, path: Path, snapshot: str) -> None:
         await validate_volume(path, trust_checkpoint if snapshot else None, self.type)

@@ -154,6 +154,7 @@ class RemoteCopies:
         with_snapshots: bool,
         with_checkpoints: bool,
         exclude_older: bool = False,
+        is_admin: bool = False,
     ) -> None:
         """Refresh an existing instance from an incoming migration.
 
@@ -165,7 +166,17 @@ class RemoteCopies:
         kind = expand(self._node.store.view(), id).type
         checkpoints = self._instances.runner.checkpoints(kind)
         sink = InstanceSink(
-            self._node, self._storage, checkpoints, id, kind, sockets, report, lambda: None, False, with_checkpoints
+            self._node,
+            self._storage,
+            checkpoints,
+            id,
+            kind,
+            sockets,
+            report,
+            lambda: None,
+            False,
+            with_checkpoints,
+            is_admin,
         )
         try:
             # The source locks its instance first, so two opposite refreshes fail instead of waiting for each other.
@@ -224,7 +235,7 @@ class RemoteCopies:
                 async with self._items(view, id, snapshot, container_only, freeze) as items:
                     native = None
                     if layout.has_streams and not snapshot and not departure:
-                        native = self._optimized_transfer(view, id, container_only, freeze)
+                        native = await self._optimized_transfer(view, id, container_only, freeze)
                     if layout.has_disk:
                         size = await block_volume_files.current_size(items[-1].path)
                         header = replace(header, fs=messages.BLOCK, criu=None, disk_size=size, sparse=True)
@@ -260,12 +271,12 @@ class RemoteCopies:
             ),
         )
 
-    def _optimized_transfer(
+    async def _optimized_transfer(
         self, view: View, id: str, container_only: bool, freeze: Freezer | None
     ) -> StreamSource | None:
         instance = expand(view, id).record
         names = [snapshot.name for snapshot in _snapshots(view, id, "", container_only)]
-        return self._storage.streams.migration_source(instance.pool, instance.qualified_name, names, freeze)
+        return await self._storage.streams.migration_source(instance.pool, instance.qualified_name, names, freeze)
 
     @asynccontextmanager
     async def _items(

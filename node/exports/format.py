@@ -234,7 +234,7 @@ def _describe(view: View, instance: Expanded, snapshots: list[Snapshot], pool: P
 
 def write_header(subvolumes: list[Subvolume]) -> bytes:
     """Return the contents of `optimized_header.yaml`, which maps each send stream to its subvolume."""
-    return dump_yaml({"subvolumes": [msgspec.structs.asdict(entry) | {"uuid": ""} for entry in subvolumes]})
+    return dump_yaml({"subvolumes": [msgspec.to_builtins(entry) | {"uuid": ""} for entry in subvolumes]})
 
 
 def _common_fields(instance: Expanded) -> dict[str, Any]:

@@ -35,7 +35,7 @@ class Snapshot:
     """Snapshot metadata in a migration header.
 
     `architecture` is LXD's architecture ID, and times are Unix timestamps. `volume` has the `user.*` keys of an
-    instance snapshot's volume.
+    instance snapshot's volume. `id` is from `Driver.snapshot_ids`, or "" if the source offers no streams or is LXD.
     """
 
     name: str
@@ -50,6 +50,7 @@ class Snapshot:
     expires_at: int = 0
     description: str = ""
     volume: dict[str, str] = field(default_factory=dict)
+    id: str = ""
 
 
 @dataclass(frozen=True)
@@ -66,6 +67,8 @@ class Header:
         disk_size: Bytes of a virtual machine's disk, or 0.
         sparse: A virtual machine's disks are sent without their holes. LXD knows only raw bytes.
         volume_idmap: `volatile.idmap.last` of a custom volume as it is sent, which may be "". LXD sends None.
+        keeps_ids: The sink is lxd-node, whose snapshots get the IDs of the source's if they arrive as streams.
+        base: The name of the source's snapshot from which the streams of a refresh start. "" asks for rsync.
     """
 
     fs: int = RSYNC
@@ -79,6 +82,8 @@ class Header:
     disk_size: int = 0
     sparse: bool = False
     volume_idmap: str | None = None
+    keeps_ids: bool = False
+    base: str = ""
 
 
 class _Subvolumes(msgspec.Struct):
@@ -106,6 +111,10 @@ def encode_header(header: Header) -> bytes:
         message.volumeIdmap = header.volume_idmap
     if header.refresh:
         message.refresh = True
+    if header.keeps_ids:
+        message.keepsIds = True
+    if header.base:
+        message.base = header.base
     message.rsyncFeatures.SetInParent()  # Send it even if empty, to state that there are no features.
     for feature in header.features:
         setattr(message.rsyncFeatures, feature, True)
@@ -131,6 +140,8 @@ def _add(message: Any, snapshot: Snapshot) -> None:
     message.stateful, message.description = snapshot.stateful, snapshot.description
     if snapshot.expires_at:
         message.expiry_date = snapshot.expires_at
+    if snapshot.id:
+        message.id = snapshot.id
     message.profiles.extend(snapshot.profiles)
     _add_user_keys(message, snapshot.volume)
     for key, value in snapshot.config.items():
@@ -176,6 +187,8 @@ def decode_header(data: bytes) -> Header:
         sparse=message.sparse,
         volume_idmap=message.volumeIdmap if message.HasField("volumeIdmap") else None,
         volume=_user_keys(message),
+        keeps_ids=message.keepsIds,
+        base=message.base,
     )
 
 
@@ -208,6 +221,7 @@ def _snapshot(message: Any) -> Snapshot:
         expires_at=message.expiry_date,
         description=message.description,
         volume=_user_keys(message),
+        id=message.id,
     )
 
 

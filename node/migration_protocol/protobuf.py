@@ -15,7 +15,8 @@ from lxdnode.node.errors import NodeError
 _FIELDS = {
     "MigrationHeader": "1 fs int32!, 2 criu int32, 3 idmap IDMapType*, 4 snapshotNames string*, 5 snapshots Snapshot*, "
     "7 predump bool, 8 rsyncFeatures RsyncFeatures, 9 refresh bool, 12 btrfsFeatures BtrfsFeatures, "
-    "11 volumeSize int64, 1001 volumeConfig Config*, 1002 sparse bool, 1003 volumeIdmap string",
+    "11 volumeSize int64, 1001 volumeConfig Config*, 1002 sparse bool, 1003 volumeIdmap string, "
+    "1004 keepsIds bool, 1005 base string",
     "RsyncFeatures": "1 xattrs bool, 2 delete bool, 3 compress bool, 1001 links bool, 1002 acls bool, "
     "1003 checksum bool, 1004 first_pass_checksum bool, 1005 in_place bool, 1006 xxhash bool",
     "BtrfsFeatures": "1 migration_header bool, 2 header_subvolumes bool",
@@ -24,7 +25,7 @@ _FIELDS = {
     "Device": "1 name string!, 2 config Config*",
     "Snapshot": "1 name string!, 2 localConfig Config*, 3 profiles string*, 4 ephemeral bool!, 5 localDevices Device*, "
     "6 architecture int32!, 7 stateful bool!, 8 creation_date int64, 9 last_used_date int64, 10 expiry_date int64, "
-    "1001 description string, 1002 volumeConfig Config*, 1003 creation_microseconds int32",
+    "1001 description string, 1002 volumeConfig Config*, 1003 creation_microseconds int32, 1004 id string",
     "MigrationControl": "1 success bool!, 2 message string",
 }
 """Protobuf schema. Each field is given as number, name and type, where `!` means required and `*` repeated.

@@ -17,7 +17,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Protocol
@@ -118,15 +118,17 @@ class StreamSource:
 
     Attributes:
         format: Name of the stream format.
-        open_streams: See `StreamFormat.sending`.
+        open_streams: Opens the streams that the sink's header asks for. See `StreamFormat.sending`.
         name: Name of the instance.
         bwlimit: The pool's `rsync.bwlimit`, used if the sink accepts only rsync.
+        ids: The IDs of the snapshots by name. See `Driver.snapshot_ids`.
     """
 
     format: str
-    open_streams: Callable[[Fits], AbstractAsyncContextManager[Sequence[Stream]]]
+    open_streams: Callable[[Fits, Header], AbstractAsyncContextManager[Sequence[Stream]]]
     name: str
     bwlimit: str = ""
+    ids: Mapping[str, str] = field(default_factory=dict)
 
 
 def offered_compression(pool_config: Mapping[str, str]) -> frozenset[str]:
@@ -173,13 +175,17 @@ async def send(
     offer = header
     if native and (stream_type := _stream_type(native.format, header)):
         offer = replace(header, fs=stream_type, btrfs_features=BTRFS_FEATURES if stream_type == BTRFS else frozenset())
+        offer = replace(
+            offer, snapshots=tuple(replace(one, id=native.ids.get(one.name, "")) for one in offer.snapshots)
+        )
     await _send_header(control, replace(offer, features=features))
     sink_header = await _receive_sink_header(control)
     if sink_header.refresh:
         wanted = {snapshot.name for snapshot in sink_header.snapshots}
         older = (item for item, snapshot in zip(items, header.snapshots, strict=False) if snapshot.name in wanted)
-        items, native = [*older, *items[len(header.snapshots) :]], None
-    if message := _negotiation_error(header, sink_header, is_live=cutover is not None):
+        items = [*older, *items[len(header.snapshots) :]]
+        native = native if sink_header.base else None
+    if message := _negotiation_error(offer, sink_header, is_live=cutover is not None):
         await _send_result(control, MigrationResult(False, message))
         raise NodeError(message)
     sender, has_arrived = _Sender(sockets, sink_header, report, native.bwlimit if native else ""), trio.Event()
@@ -188,7 +194,7 @@ async def send(
             if cutover:
                 nursery.start_soon(sender.send_running, items, cutover, has_arrived)
             elif native and sink_header.fs == offer.fs != RSYNC:
-                nursery.start_soon(sender.send_streams, native)
+                nursery.start_soon(sender.send_streams, native, sink_header)
             else:
                 nursery.start_soon(sender.send_all, items)
             result = decode_result(await _binary(control))
@@ -218,6 +224,8 @@ def _negotiation_error(offer: Header, sink_header: Header, *, is_live: bool) -> 
         return (
             "One server has a block volume and the other a file system volume: request the content type of the source"
         )
+    if sink_header.base and not any(one.id and one.name == sink_header.base for one in offer.snapshots):
+        return "The other server asked for the differences from a snapshot that was not offered"
     return ""
 
 
@@ -298,9 +306,9 @@ class _Sender:
             for item in items:
                 await self._send(item)
 
-    async def send_streams(self, native: StreamSource) -> None:
+    async def send_streams(self, native: StreamSource, sink_header: Header) -> None:
         """Send volumes in sequence as incremental send streams."""
-        async with self._report_failure(), native.open_streams(self._fits) as streams:
+        async with self._report_failure(), native.open_streams(self._fits, sink_header) as streams:
             if "migration_header" in self._btrfs_features:
                 files = FilesystemChannel(await self._sockets.get(FS_SOCKET), "subvolumes", self._report)
                 await files.send(encode_subvolumes([stream.subvolume for stream in streams]))
@@ -389,6 +397,10 @@ class Sink:
         """Whether the agreed passes can update earlier files reliably. LXD compares only sizes and times."""
         return self._features >= {"delete", *_FIRST_PASS_CHECKSUM}
 
+    def offers_streams(self, stream_format: str) -> bool:
+        """Return whether the source can send its volumes in the stream format with the given name."""
+        return self.header.fs == _stream_type(stream_format, self.header)
+
     async def send_header(
         self,
         pool_config: Mapping[str, str],
@@ -396,6 +408,7 @@ class Sink:
         native: str = "",
         is_block: bool = False,
         only: Collection[str] | None = None,
+        base: str = "",
         in_place: bool = False,
         incremental: bool = True,
     ) -> None:
@@ -406,6 +419,7 @@ class Sink:
             native: Name of the stream format to accept, if any.
             is_block: Expect block volumes, each to be read with `receive_stream`.
             only: For a refresh, the names of the missing snapshots.
+            base: For a refresh in the format `native`, the name of the source's snapshot from which the streams start.
             in_place: Overwrite the files of the previous snapshot in place, if the source supports that.
             incremental: Receive each snapshot over the previous one, if possible. See `compares_contents`.
         """
@@ -419,16 +433,16 @@ class Sink:
         if is_false(pool_config.get("rsync.compression")):
             self._features -= _COMPRESS
         taken = criu if criu is None or (criu == LIVE and self._live) else STATELESS
-        self.has_streams = self.header.fs == _stream_type(native, self.header)
+        self.has_streams = self.offers_streams(native)
         self._listed = self.header.btrfs_features & BTRFS_FEATURES if self.has_streams else frozenset()
         transport = BLOCK if is_block else self.header.fs if self.has_streams else RSYNC
         sink_header = Header(
             transport, taken, features=self._features, btrfs_features=self._listed, sparse=self.header.sparse
         )
+        self._expected = tuple(snapshot for snapshot in self.header.snapshots if only is None or snapshot.name in only)
         if only is not None:
-            lacking = tuple(snapshot for snapshot in self.header.snapshots if snapshot.name in only)
-            sink_header = replace(sink_header, refresh=True, snapshots=lacking)
-        await _send_header(self._control, sink_header)
+            sink_header = replace(sink_header, refresh=True, snapshots=self._expected, base=base)
+        await _send_header(self._control, replace(sink_header, keeps_ids=self.has_streams))
         if taken != criu:
             raise NodeError(_LIVE_NOT_REQUESTED)
 
@@ -463,7 +477,7 @@ class Sink:
 
         Each volume is followed by its nested subvolumes.
         """
-        volumes = [*(Subvolume("/", snapshot.name) for snapshot in self.header.snapshots), Subvolume("/")]
+        volumes = [*(Subvolume("/", snapshot.name) for snapshot in self._expected), Subvolume("/")]
         if "migration_header" not in self._listed:
             return volumes
         text = bytearray()

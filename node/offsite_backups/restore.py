@@ -140,9 +140,6 @@ class _Tree:
     type: str = CONTAINER
     is_incremental = False
 
-    async def request(self, snapshots: Collection[str]) -> None:
-        pass
-
     async def transfer(self, stage: Stage, snapshot: str) -> None:
         await stage.update(self._fill)
 

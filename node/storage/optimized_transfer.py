@@ -1,4 +1,4 @@
-"""Optimized transfer of instances as storage driver send streams, for migrations and backups.
+"""Optimized transfer of instances as storage driver send streams, for migrations, refreshes and backups.
 
 Data that an instance shares with its snapshots is sent only once. The formats belong to the drivers.
 """
@@ -12,13 +12,23 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import archive, fsutil
-from lxdnode.drivers.storage.base import Freezer, Kind
+from lxdnode.drivers.storage.base import Freezer, Kind, Volume
 from lxdnode.drivers.storage.block_volume_files import set_in_place, size_of
 from lxdnode.drivers.storage.registry import STREAM_FORMATS, needs_trust
-from lxdnode.drivers.storage.stream_format import Consumer, History, Stream, StreamFormat, Subvolume, member_name
+from lxdnode.drivers.storage.stream_format import (
+    Consumer,
+    Fetch,
+    Fits,
+    History,
+    Stream,
+    StreamFormat,
+    Subvolume,
+    Validate,
+    member_name,
+)
 from lxdnode.node.machinery.local_state import log_recovery_errors
 from lxdnode.node.machinery.trio_util import run_until
-from lxdnode.node.migration_protocol.messages import Snapshot
+from lxdnode.node.migration_protocol.messages import Header, Snapshot
 from lxdnode.node.migration_protocol.session import Sink, StreamSource
 from lxdnode.node.state import Node
 from lxdnode.node.storage import deletions
@@ -56,15 +66,31 @@ class OptimizedTransfer:
         """Return whether a pool supports optimized backups."""
         return bool(self._pools.driver(pool).stream_format)
 
-    def migration_source(
+    async def snapshot_ids(self, pool: str, name: str, snapshots: Sequence[str]) -> dict[str, str]:
+        """Return the IDs of the named snapshots of an instance, in the same order. See `Driver.snapshot_ids`."""
+        volumes = dict(zip(snapshots, instance_volumes(name, snapshots), strict=False))
+        ids = await self._pools.driver(pool).snapshot_ids(volumes.values())
+        return {snapshot: ids[volume] for snapshot, volume in volumes.items() if volume in ids}
+
+    async def migration_source(
         self, pool: str, name: str, snapshots: Sequence[str], freeze: Freezer | None
     ) -> StreamSource | None:
         """Return how to send an instance to another server as streams, or None if its pool cannot."""
         driver = self._pools.driver(pool)
         if not (driver.stream_format and self.format_of(pool).can_migrate(snapshots)):
             return None
-        opened = partial(self.format_of(pool).sending, _history(name, snapshots), freezer=freeze)
-        return StreamSource(driver.stream_format, opened, name, driver.config.get("rsync.bwlimit", ""))
+        volumes = _history(name, snapshots)
+
+        def open_streams(fits: Fits, request: Header) -> AbstractAsyncContextManager[list[Stream]]:
+            lacking = {snapshot.name for snapshot in request.snapshots}
+            sent = [snapshot for snapshot in snapshots if snapshot in lacking or not request.refresh]
+            base = volumes[request.base] if request.base else None
+            return self.format_of(pool).sending(
+                _history(name, sent), fits, freeze, base=base, keeps_ids=request.keeps_ids
+            )
+
+        ids = await self.snapshot_ids(pool, name, snapshots)
+        return StreamSource(driver.stream_format, open_streams, name, driver.config.get("rsync.bwlimit", ""), ids)
 
     @asynccontextmanager
     async def saving(
@@ -131,16 +157,37 @@ class OptimizedTransfer:
             checkpoint_validators: Checkpoint validators by snapshot name. Checkpoints without a validator are deleted.
         """
         volumes = _history(name, [snapshot.name for snapshot in sink.header.snapshots], size)
-        driver = self._pools.driver(pool)
 
         async def fetch(subvolume: Subvolume, consume: Consumer) -> None:
-            if driver.capabilities.subvolumes:  # ZFS writes its data within seconds by itself.
-                consume = partial(consume_and_sync, driver.mount_point, consume)
             await sink.receive_stream(volumes[subvolume.snapshot].name, consume)
 
         async with self._serialize_copies(pool, sink.header.snapshots):
             validate = partial(self._validate, pool, volumes, checkpoint_validators)
-            await self.format_of(pool).receive(volumes, await sink.subvolumes(), fetch, validate)
+            ids = {snapshot.name: snapshot.id for snapshot in sink.header.snapshots}
+            await self.receive(pool, volumes, await sink.subvolumes(), fetch, validate, ids)
+
+    async def receive(
+        self,
+        pool: str,
+        volumes: History,
+        listed: Sequence[Subvolume],
+        fetch: Fetch,
+        validate: Validate,
+        ids: Mapping[str, str],
+        base: Volume | None = None,
+    ) -> None:
+        """Create volumes as `StreamFormat.receive` does, and give the snapshots the `ids` of their sources, by name."""
+        driver = self._pools.driver(pool)
+
+        async def fetch_and_sync(subvolume: Subvolume, consume: Consumer) -> None:
+            if driver.capabilities.subvolumes:  # ZFS writes its data within seconds by itself.
+                consume = partial(consume_and_sync, driver.mount_point, consume)
+            await fetch(subvolume, consume)
+
+        await self.format_of(pool).receive(volumes, listed, fetch_and_sync, validate, base)
+        for name, volume in volumes.items():
+            if name in ids:
+                await driver.keep_snapshot_id(volume, ids[name])
 
     async def _validate(
         self, pool: str, volumes: History, checkpoint_validators: Mapping[str, CheckpointValidator], snapshot: str
@@ -174,6 +221,17 @@ class OptimizedTransfer:
         for driver in self._pools.mounted_drivers():
             with log_recovery_errors(pool=driver.pool):
                 await deletions.delete_leftovers(driver)
+
+
+def newest_common_snapshot(offered: Mapping[str, str], existing: Mapping[str, str]) -> tuple[str, str] | None:
+    """Return the base for the streams of a refresh, by its names on the source and on the target, or None.
+
+    Args:
+        offered: The IDs of the source's snapshots by name, oldest first.
+        existing: The IDs of the target's snapshots by name.
+    """
+    names = {id: name for name, id in existing.items()}
+    return next(((name, names[id]) for name, id in reversed(list(offered.items())) if id in names), None)
 
 
 async def consume_and_sync(path: Path, consume: Consumer, chunks: AsyncIterator[bytes]) -> None:

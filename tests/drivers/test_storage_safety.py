@@ -21,6 +21,7 @@ from lxdnode.drivers.storage.base import Driver, Kind, Volume
 from lxdnode.drivers.storage.ceph.cli import CephCli
 from lxdnode.drivers.storage.registry import REPLICATING
 from lxdnode.node.storage import transfer
+from lxdnode.node.storage.instance_snapshots import instance_volumes
 from tests.harness import ceph
 from tests.harness.block import loop_device
 from tests.harness.driver_pools import (
@@ -31,10 +32,11 @@ from tests.harness.driver_pools import (
     nearly_full,
     run,
 )
-from tests.harness.pool_pairs import replicas, replicate
+from tests.harness.pool_pairs import refresh, replicas, replicate
 from tests.harness.programs.steps import after
 from tests.harness.random_files import MIB, Contents, RandomChanges, contents, write_at
 from tests.harness.requirements import require_ceph, require_thin_pools, require_zfs
+from tests.harness.sample_volumes import C1
 
 Config = Mapping[str, str]
 DATA = Volume(Kind.CUSTOM, "default_data")
@@ -124,6 +126,19 @@ _DEFAULTS = {
 }
 
 
+@asynccontextmanager
+async def three_pools(layout: Layout, driver: str, directory: Path) -> AsyncIterator[list[Driver]]:
+    async with AsyncExitStack() as stack:
+        pools = []
+        for name, own in zip(("lxdn-a", "lxdn-b", "lxdn-c"), layout.pools, strict=True):
+            config = {**_DEFAULTS[driver], **own}
+            if is_encrypted := own.get("source") == ENCRYPTED["source"]:
+                config = {**own, "source": stack.enter_context(encrypted_dataset(directory / f"{name}-disk", name))}
+            pools.append(await stack.enter_async_context(created_pool(directory, name, driver, config)))
+            assert await pools[-1].is_encrypted() == is_encrypted
+        yield pools
+
+
 async def hand_over(old: Driver, new: Driver, volume: Volume, name: str) -> None:
     """Start the replica `name` in the pool `new`, and keep it in the pool `old` as the parent for the way back."""
     await replicas(new).promote("in", name, volume)
@@ -150,15 +165,7 @@ async def test_volume_is_the_same_after_moving_there_and_back_and_on(case: str, 
         else:
             changes.change(pool.path(volume))
 
-    async with AsyncExitStack() as stack:
-        pools = []
-        for name, own in zip(("lxdn-a", "lxdn-b", "lxdn-c"), layout.pools, strict=True):
-            config = {**_DEFAULTS[driver], **own}
-            if is_encrypted := own.get("source") == ENCRYPTED["source"]:
-                config = {**own, "source": stack.enter_context(encrypted_dataset(tmp_path / f"{name}-disk", name))}
-            pools.append(await stack.enter_async_context(created_pool(tmp_path, name, driver, config)))
-            assert await pools[-1].is_encrypted() == is_encrypted
-        a, b, c = pools
+    async with three_pools(layout, driver, tmp_path) as (a, b, c):
         path = await a.create_volume(volume)
         if layout.is_disk:
             await a.grow_disk(volume)
@@ -178,6 +185,41 @@ async def test_volume_is_the_same_after_moving_there_and_back_and_on(case: str, 
                 await transfer.copy(new, old, [volume], [volume])
                 await old.delete_volume(volume)
             assert await read(new, volume) == expected, f"from {old.pool} to {new.pool}"
+
+
+@pytest.mark.parametrize("case", cases(*(name for name in LAYOUTS if name.split()[0] in REPLICATING)))
+async def test_copy_is_the_same_after_refreshes_there_and_back(case: str, driver: str, tmp_path: Path) -> None:
+    layout = LAYOUTS[case]
+    changes = RandomChanges(seed=list(LAYOUTS).index(case))
+    [s0, s1, s2, _] = instance_volumes("c1", ("s0", "s1", "s2"))
+    volume = replace(C1, config=layout.volume)
+
+    def change(pool: Driver) -> None:
+        if layout.is_disk:
+            changes.change_disk(pool.path(volume) / block_volume_files.FILE)
+        else:
+            changes.change(pool.path(volume))
+
+    async with three_pools(layout, driver, tmp_path) as (a, b, c):
+        path = await a.create_volume(volume)
+        if layout.is_disk:
+            await block_volume_files.grow(path, 8 * MIB)
+            write_at(path / block_volume_files.FILE, MIB, os.urandom(4 * MIB))
+        else:
+            changes.fill(path)
+        await a.copy_volume(volume, s0)
+        for pool in (b, c):
+            await transfer.copy(pool, a, [s0, volume], [s0, volume])
+        for old, new, added, existing in ((a, b, s1, ["s0"]), (b, a, s2, ["s0", "s1"]), (a, c, None, ["s0"])):
+            change(old)
+            change(new)
+            if added:
+                await old.copy_volume(volume, added)
+                change(old)
+            names = ["s0", "s1"] if added is s1 else ["s0", "s1", "s2"]
+            await refresh(old, new, names, existing)
+            for part in instance_volumes("c1", names):
+                assert await read(new, part) == await read(old, part), f"{part} from {old.pool} to {new.pool}"
 
 
 @pytest.mark.parametrize("case", cases("dir", "btrfs", "zfs", "lvm"))

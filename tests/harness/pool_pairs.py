@@ -10,10 +10,13 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import rsync
-from lxdnode.drivers.storage.base import BACKUP_YAML, Driver, Volume
-from lxdnode.drivers.storage.registry import find, replicas_of
+from lxdnode.drivers.storage.base import BACKUP_YAML, Driver, Kind, Volume
+from lxdnode.drivers.storage.registry import STREAM_FORMATS, find, replicas_of
 from lxdnode.drivers.storage.replicas import Replicas
+from lxdnode.drivers.storage.stream_format import Consumer, Subvolume
+from lxdnode.node.storage.optimized_transfer import newest_common_snapshot
 from tests.harness.requirements import require_zfs
+from tests.harness.sample_volumes import C1
 
 SHARED_SIZE = 8 << 20
 
@@ -55,6 +58,51 @@ async def replicate(pools: list[Driver], volume: Volume, name: str, parent: str,
     await sender.capture("out", name, volume)
     async with aclosing(sender.send("out", name, parent)) as blocks, aclosing(counted(blocks)) as stream:
         await receiver.receive("in", name, parent, stream)
+    return sum(sizes)
+
+
+async def refresh(origin: Driver, pool: Driver, snapshots: Sequence[str], existing: Sequence[str]) -> int:
+    """Refresh the container c1 in `pool` from that in `origin` with streams, and return their size.
+
+    Args:
+        snapshots: The source's snapshots, oldest first.
+        existing: The copy's snapshots, which must include a common one. The others of `snapshots` are added.
+    """
+
+    def volume(snapshot: str) -> Volume:
+        return Volume(Kind.SNAPSHOT, f"c1/{snapshot}") if snapshot else C1
+
+    async def ids_in(driver: Driver, names: Sequence[str]) -> dict[str, str]:
+        ids = await driver.snapshot_ids([volume(name) for name in names])
+        return {name: ids[volume(name)] for name in names if volume(name) in ids}
+
+    ids = await ids_in(origin, snapshots)
+    common = newest_common_snapshot(ids, await ids_in(pool, existing))
+    assert common, "no common snapshot"
+    sources = {name: volume(name) for name in (*snapshots, "") if name not in existing}
+    targets = sources | {"": volume("stage")}
+    sender, receiver = (STREAM_FORMATS[one.stream_format](one, Path("/nonexistent")) for one in (origin, pool))
+    sizes = list[int]()
+
+    async def counted(blocks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
+        async for block in blocks:
+            sizes.append(len(block))
+            yield block
+
+    async def fetch(_subvolume: Subvolume, consume: Consumer) -> None:
+        async with aclosing(next(remaining).read()) as blocks, aclosing(counted(blocks)) as stream:
+            await consume(stream)
+
+    async def accept(_snapshot: str) -> None:
+        pass
+
+    async with sender.sending(sources, bool, base=volume(common[0]), keeps_ids=True) as streams:
+        remaining = iter(streams)
+        await receiver.receive(targets, [stream.subvolume for stream in streams], fetch, accept, volume(common[1]))
+    for name in sources.keys() & ids.keys():
+        await pool.keep_snapshot_id(targets[name], ids[name])
+    await pool.restore_volume(targets[""], C1)
+    await pool.delete_volume(targets[""])
     return sum(sizes)
 
 

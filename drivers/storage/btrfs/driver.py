@@ -3,12 +3,14 @@
 The driver extends the `dir` driver with subvolume snapshots and quotas.
 """
 
+import hashlib
 import os
-from collections.abc import Callable, Mapping
-from contextlib import nullcontext
+from collections.abc import Callable, Collection, Mapping
+from contextlib import nullcontext, suppress
 from functools import cached_property, partial
 from pathlib import Path
 from typing import ClassVar
+from uuid import UUID
 
 import structlog
 import trio
@@ -229,6 +231,20 @@ class Btrfs(Dir):
         own = subvolumes.file_system(self.mount_point)
         return isinstance(other, Btrfs) and subvolumes.file_system(other.mount_point) == own
 
+    async def snapshot_ids(self, snapshots: Collection[Volume]) -> dict[Volume, str]:
+        ids = {}
+        for snapshot in snapshots:
+            with suppress(DriverError):
+                ids[snapshot] = await trio.to_thread.run_sync(_snapshot_id, self.path(snapshot))
+        return ids
+
+    async def keep_snapshot_id(self, snapshot: Volume, id: str) -> None:
+        try:
+            source = UUID(id.partition(".")[0])
+        except ValueError:
+            return
+        await trio.to_thread.run_sync(subvolumes.set_source_uuid, self.path(snapshot), source)
+
     async def delete_leftovers(self) -> None:
         await staging.delete_stale(self)
         await trio.to_thread.run_sync(quotas.delete_stale_qgroups, self.mount_point)
@@ -257,6 +273,19 @@ class Btrfs(Dir):
 
     async def exceeds(self, volume: Volume, size: int) -> bool:
         return await quotas.measure(self.path(volume)) > size * FULL_VOLUME_RATIO
+
+
+def _snapshot_id(path: Path) -> str:
+    """Return the UUID of the snapshot that a snapshot was first copied from, or else its own. Blocks.
+
+    A digest of the nested subvolumes follows, because a copy in which they have become directories is no usable base.
+    """
+    if not subvolumes.is_subvolume(path):
+        raise DriverError(f"{path} is not a btrfs subvolume")
+    id = (subvolumes.source_uuid(path) or subvolumes.own_uuid(path)).hex
+    if nested := sorted(os.fsencode(subvolume.path) for subvolume in nesting.find(path)):
+        return f"{id}.{hashlib.sha256(bytes(1).join(nested)).hexdigest()[:16]}"
+    return id
 
 
 def _snapshot_and_resume_quotas(source: Path, target: Path) -> bool:

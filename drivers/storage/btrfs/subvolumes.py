@@ -39,6 +39,10 @@ _DESCRIPTION = struct.Struct("Q256sQQ")
 _IDENTITY = struct.Struct("Q288x16s16s16sQQ")
 _LAST_COMMIT = struct.Struct("280xQ")
 _SET_RECEIVED, _RECEIVED = 0xC0C89425, struct.Struct("16sQ176x")
+_SOURCE = struct.Struct("328x16s16xQ")
+"""The received UUID in a subvolume's description, and the sender's transaction ID that was stored with it."""
+_SOURCE_MARK = int.from_bytes(b"lxd-node", "big")
+"""Takes the place of that transaction ID, which `btrfs receive` ignores, if `set_source_uuid` has set the UUID."""
 _FS_INFO, _FILE_SYSTEM = 0x8400941F, struct.Struct("16x16s992x")
 
 _HANDLE = struct.Struct("=IiQQI")
@@ -165,6 +169,28 @@ def mark_received(path: Path) -> None:
             set_read_only(descriptor, False)
             fcntl.ioctl(descriptor, _SET_RECEIVED, _RECEIVED.pack(own.uuid, own.changed))
         make_read_only(path)
+
+
+def own_uuid(path: Path) -> UUID:
+    """Return the UUID of a subvolume, by which a send stream refers to it."""
+    return UUID(bytes=identify(path).uuid)
+
+
+def source_uuid(path: Path) -> UUID | None:
+    """Return the UUID that `set_source_uuid` has given a subvolume, if any. A snapshot does not inherit that UUID.
+
+    Any other received UUID says nothing about the files: in a pool from LXD, all snapshots of an instance can have the
+    same one.
+    """
+    with wrap_errors(f"Failed to read btrfs subvolume {path}"), open_directory(path) as descriptor:
+        received, mark = _SOURCE.unpack_from(fcntl.ioctl(descriptor, _DESCRIBE, bytes(_DESCRIPTION_SIZE)))
+    return UUID(bytes=received) if mark == _SOURCE_MARK else None
+
+
+def set_source_uuid(path: Path, source: UUID) -> None:
+    """Record that a writable subvolume has the files of the subvolume `source`, as if it had been received from it."""
+    with wrap_errors(f"Failed to mark btrfs subvolume {path} as received"), open_directory(path) as descriptor:
+        fcntl.ioctl(descriptor, _SET_RECEIVED, _RECEIVED.pack(source.bytes, _SOURCE_MARK))
 
 
 def rename(path: Path, new: Path) -> None:

@@ -19,6 +19,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import structlog
 import trio
@@ -79,6 +80,20 @@ _delete_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
 """Deletion lock per base dataset. The clone being promoted must not be deleted at the same time."""
 _has_postponed: set[str] = set()
 """The base datasets that may have `_POSTPONED` snapshots. Listing all snapshots is too slow to do every minute."""
+
+
+class Origin(NamedTuple):
+    """The ZFS snapshot from which a dataset was cloned.
+
+    Attributes:
+        snapshot: Its full name.
+        guid: Its ID, which a stream passes on to the received snapshot.
+        created: The number of the transaction that created it.
+    """
+
+    snapshot: str
+    guid: int
+    created: int
 
 
 @dataclass(frozen=True)
@@ -210,6 +225,18 @@ class Datasets:
         if not written.isdigit() or int(written) > _MAX_WRITTEN_BY_CLONING:
             return False
         return len(await run(*send_command(snapshot, origin))) == _EMPTY_STREAM
+
+    async def origins(self, names: Collection[str]) -> dict[str, Origin]:
+        """Return the origin of each of some datasets by relative name, leaving out those that are not clones."""
+        if not names:
+            return {}
+        listing = await zfs("list", "-H", "-o", "name,origin", *map(self.path, names))
+        clones = {path.removeprefix(f"{self.base}/"): origin for path, origin in listing if origin != NONE}
+        if not clones:
+            return {}
+        listing = await zfs("list", "-Hp", "-t", "snapshot", "-o", "name,guid,createtxg", *set(clones.values()))
+        found = {snapshot: Origin(snapshot, int(guid), int(created)) for snapshot, guid, created in listing}
+        return {name: found[origin] for name, origin in clones.items()}
 
     async def _image_snapshot(self, name: str) -> str:
         """Return the snapshot of an image volume from which a dataset was cloned, directly or not, or ""."""

@@ -244,6 +244,15 @@ class Zfs(RecoverableDriver):
             await self.datasets.clone(dataset_name(source), dataset_name(target))
         await self._apply_record_size(target)
 
+    async def snapshot_ids(self, snapshots: Collection[Volume]) -> dict[Volume, str]:
+        """Return the GUIDs of the snapshots' origins. The streams of a refresh start from the origin of their base."""
+        volumes = {dataset_name(snapshot): snapshot for snapshot in snapshots}
+        try:
+            origins = await self.datasets.origins(volumes)
+        except DriverError:
+            return {}
+        return {volumes[name]: str(origin.guid) for name, origin in origins.items()}
+
     async def _rename(self, volume: Volume, renamed: Volume) -> None:
         await self.datasets.rename(dataset_name(volume), dataset_name(renamed))
 

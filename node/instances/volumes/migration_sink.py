@@ -1,6 +1,7 @@
 """Migration sink that turns the messages and volumes sent by another server into an instance."""
 
-from collections.abc import Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import STATE
 from lxdnode.drivers.storage.refresh import Stage
+from lxdnode.drivers.storage.stream_format import Consumer, Fetch, Subvolume
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.config.validation import profile_ids
@@ -108,19 +110,22 @@ class InstanceSink:
         """Exchange migration headers with the source, and return the snapshots that it will send, oldest first."""
         self._on_reserved()
         snapshots = await self.receive_header()
-        # A btrfs stream creates its own subvolume, which cannot be given a quota in advance.
-        is_limited = self._storage.disk_limit(pool, expand(self._node.store.view(), self._id).project).key
-        takes_streams = self._layout.has_streams and not is_limited
-        native = self._storage.streams.accepted_format(pool, is_admin=self._is_admin) if takes_streams else ""
         driver = self._storage.driver(pool)
         await self._sink.send_header(
             driver.config,
-            native=native,
+            native=self._accepted_format(pool),
             is_block=self._layout.has_disk,
             in_place=updates_in_place(driver),
             incremental=not has_fixed_sizes(driver),
         )
         return snapshots
+
+    def _accepted_format(self, pool: str) -> str:
+        """Return the name of the stream format in which the instance may arrive in a pool, or ""."""
+        # A btrfs stream creates its own subvolume, which cannot be given a quota in advance.
+        is_limited = self._storage.disk_limit(pool, expand(self._node.store.view(), self._id).project).key
+        takes_streams = self._layout.has_streams and not is_limited
+        return self._storage.streams.accepted_format(pool, is_admin=self._is_admin) if takes_streams else ""
 
     async def receive_header(self) -> tuple[Snapshot, ...]:
         """Wait for the source's migration header, and return the snapshots that it offers, oldest first."""
@@ -132,15 +137,37 @@ class InstanceSink:
         records = (_snapshot_record(view, project, snapshot, self._with_checkpoints) for snapshot in header.snapshots)
         return await compute(lambda: tuple(snapshot_db.within_bounds(view, record) for record in records))
 
-    async def request(self, snapshots: Collection[str]) -> None:
-        """Ask the source for a refresh with the named snapshots."""
+    async def snapshot_ids(self, pool: str) -> dict[str, str]:
+        """Return the IDs of the source's snapshots by name, oldest first, or {} if it cannot send streams to a pool."""
+        if not self._sink.offers_streams(self._accepted_format(pool)):
+            return {}
+        return {snapshot.name: snapshot.id for snapshot in self._sink.header.snapshots if snapshot.id}
+
+    async def request(self, snapshots: Collection[str], base: str) -> None:
+        """Ask the source for a refresh with the named snapshots, as streams if `base` names a common snapshot."""
         if "delete" not in self._sink.header.features:
             raise NodeError(
                 "Cannot refresh: the source server cannot transfer file deletions (no rsync delete feature)"
             )
         pool = expand(self._node.store.view(), self._id).record.pool
-        await self._sink.send_header(self._storage.driver(pool).config, is_block=self._layout.has_disk, only=snapshots)
+        driver = self._storage.driver(pool)
+        native = driver.stream_format if base else ""
+        await self._sink.send_header(
+            driver.config, native=native, is_block=self._layout.has_disk, only=snapshots, base=base
+        )
         self._is_refresh = True
+
+    @asynccontextmanager
+    async def streams(self, snapshots: Collection[str], base: str) -> AsyncIterator[tuple[Sequence[Subvolume], Fetch]]:
+        """Yield the list of the streams that `request` has asked for, and the function that receives each of them."""
+
+        async def fetch(subvolume: Subvolume, consume: Consumer) -> None:
+            await self._sink.receive_stream(self._progress_name(subvolume.snapshot), consume)
+
+        yield await self._sink.subvolumes(), fetch
+
+    def _progress_name(self, snapshot: str) -> str:
+        return f"{expand(self._node.store.view(), self._id).name}/{snapshot}".rstrip("/")
 
     @property
     def is_incremental(self) -> bool:
@@ -149,7 +176,7 @@ class InstanceSink:
 
     async def transfer(self, stage: Stage, snapshot: str) -> None:
         """Receive the next volume: a snapshot, or the instance if `snapshot` is ""."""
-        name = f"{expand(self._node.store.view(), self._id).name}/{snapshot}".rstrip("/")
+        name = self._progress_name(snapshot)
         receive = partial(self._sink.receive_files, name=name)
         await stage.update(receive)
         if self._layout.has_disk:

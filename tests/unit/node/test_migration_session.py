@@ -38,7 +38,7 @@ async def test_delivery_is_reported_before_the_streams_are_cleaned_up(
     events: list[str] = []
 
     @asynccontextmanager
-    async def open_streams(_fits: object) -> AsyncIterator[tuple[()]]:
+    async def open_streams(_fits: object, _request: Header) -> AsyncIterator[tuple[()]]:
         yield ()
         with trio.CancelScope(shield=True):
             await trio.sleep(5)

@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
+from uuid import UUID
 
 import trio
 
@@ -59,7 +60,7 @@ def _is_subvolume(path: Path) -> bool:
 
 def _create(path: Path, tree: trees.Node | None = None, birth: str = "", parent: str = "", received: str = "") -> None:
     """Create a subvolume atomically."""
-    uuid = os.urandom(8).hex()
+    uuid = (os.urandom(8) * 2).hex()
     with subvolumes.wrap_errors(f"Failed to create btrfs subvolume {path}"):
         path.mkdir()
         try:
@@ -81,6 +82,18 @@ def _mark_received(path: Path) -> None:
     own = _identify(path)
     with subvolumes.wrap_errors(f"Failed to mark btrfs subvolume {path} as received"):
         _mark(path, own._replace(received=own.received or own.uuid))
+
+
+def _source_uuid(path: Path) -> UUID | None:
+    received = _identify(path).received
+    return UUID(received) if received else None
+
+
+def _set_source_uuid(path: Path, source: UUID) -> None:
+    own = _identify(path)
+    with subvolumes.wrap_errors(f"Failed to mark btrfs subvolume {path} as received"):
+        _mark(path, own._replace(received=source.hex))
+    _sync(path)  # The kernel commits a transaction.
 
 
 def _delete(path: Path) -> None:
@@ -154,6 +167,9 @@ def install(patches: Patches) -> None:
     patches.replace(subvolumes.create, _create)
     patches.replace(subvolumes.snapshot, _snapshot)
     patches.replace(subvolumes.mark_received, _mark_received)
+    patches.replace(subvolumes.own_uuid, lambda path: UUID(_identify(path).uuid))
+    patches.replace(subvolumes.source_uuid, _source_uuid)
+    patches.replace(subvolumes.set_source_uuid, _set_source_uuid)
     patches.replace(subvolumes.delete, _delete)
     patches.replace(subvolumes.sync, _sync)
     patches.replace(subvolumes.is_subvolume, _is_subvolume)
