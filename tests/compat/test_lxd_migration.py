@@ -182,12 +182,17 @@ def test_volume_is_copied_with_snapshots_and_refreshed(peers: dict[str, Daemon],
 
 @pytest.mark.release
 @pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")])
-def test_running_container_is_refreshed(peers: dict[str, Daemon], source: str, target: str) -> None:
+@pytest.mark.parametrize("driver", ["dir", "btrfs"])
+def test_running_container_is_refreshed(peers: dict[str, Daemon], source: str, target: str, driver: str) -> None:
+    """On btrfs, the first copy arrives as streams. LXD keeps no IDs for us, so the refreshes use rsync."""
     origin, server = peers[source], peers[target]
+    for peer in (origin, server):
+        peer.lxc("storage", "create", "refreshed", driver, *(["size=1GiB"] if driver == "btrfs" else []))
     origin.lxc("remote", "add", target, f"unix://{server.socket}", check=False)
-    origin.lxc("launch", "bb", "refreshed")
+    origin.lxc("launch", "bb", "refreshed", "--storage", "refreshed")
     arguments = ("refreshed", f"{target}:refreshed", "--mode", "relay")
     origin.lxc("copy", "--refresh", *arguments)
     check_refresh(origin, "refreshed", server, "refreshed", *arguments)
     for peer in (origin, server):
         peer.lxc("delete", "--force", "refreshed")
+        peer.lxc("storage", "delete", "refreshed")

@@ -15,6 +15,7 @@ import trio
 from trio_websocket import ConnectionClosed
 
 from lxdnode.drivers.linux.idmap import Entry, IdMap
+from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.node.migration_protocol.messages import BTRFS, Header, Snapshot, decode_header, encode_header
 from tests.harness.attacks.btrfs_streams import (
     HEADERS,
@@ -33,6 +34,7 @@ from tests.harness.attacks.btrfs_streams import (
 from tests.harness.attacks.guest import Guest, Outside
 from tests.harness.daemons import ApiError, Daemon
 from tests.harness.fakes.migration_peer import operation_websockets
+from tests.harness.random_files import contents
 from tests.harness.workloads.criu_counter import HAS_CRIU, requires_criu
 
 pytestmark = pytest.mark.slow
@@ -123,7 +125,9 @@ async def _send(server: Daemon, made: dict[str, Any], header: Header, streams: S
             for one in streams:
                 await sockets["fs"].send_message(one)
                 await sockets["fs"].send_message("")
-            if len(streams) > len(header.snapshots):  # Otherwise the server waits for more streams.
+            if (
+                len(streams) > len(header.snapshots) or decode_header(response).base
+            ):  # Otherwise the server waits for more streams.
                 await sockets["control"].get_message()
 
 
@@ -184,6 +188,31 @@ def test_migration_stream_cannot_write_outside_volume(server: Daemon, outside: O
         assert outside.is_untouched()
     push_container(server, stream())  # Without the malicious commands, the stream is valid.
     server.delete("/1.0/containers/thief")
+
+
+def test_refresh_stream_cannot_change_the_previous_copy(
+    server: Daemon, guest: Guest, fast: Path, outside: Outside
+) -> None:
+    """The stream can reach the parent in its sandbox, which must only be a clone of the common snapshot."""
+    server.lxc("copy", guest.name, "copy", "--storage", "fast")
+    server.lxc("snapshot", "copy", "old")
+    common = Snapshot("old", created_at=1, id=subvolumes.own_uuid(fast / "snapshots/copy/old").hex)
+    header = Header(fs=BTRFS, features=frozenset({"delete"}), snapshots=(common,))
+    trees = (fast / "snapshots/copy/old/rootfs", fast / "containers/copy/rootfs")
+    before = [contents(tree) for tree in trees]
+    number, top = struct.pack("<Q", 9), str(outside.path).encode()
+    in_parent = command(MKFILE, _15=b"../../new/0/rootfs/evil", _3=number)
+    for commands, error in (
+        ([command(SYMLINK, _15=b"out", _3=number, _17=top), command(MKFILE, _15=b"out/evil", _3=number)], "receiving"),
+        ([command(RENAME, _15=b"rootfs", _16=b"x"), command(SYMLINK, _15=b"rootfs", _3=number, _17=top)], "no root"),
+    ):
+        source = {"type": "migration", "mode": "push", "refresh": True, "instance_only": True}
+        made = json.loads(server.request("POST", "/1.0/instances", {"name": "copy", "source": source})[2])["metadata"]
+        trio.run(_send, server, made, header, [stream(in_parent, *commands)])
+        assert error in server.get(f"/1.0/operations/{made['id']}/wait")["err"]
+        assert outside.is_untouched()
+        assert [contents(tree) for tree in trees] == before
+    server.delete("/1.0/containers/copy")
 
 
 @pytest.mark.release
