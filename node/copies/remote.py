@@ -125,7 +125,7 @@ class RemoteCopies:
         sink = InstanceSink(
             self._node,
             self._storage,
-            self._instances.runner.checkpoints(wanted.type),
+            self._instances.runner,
             id,
             wanted.type,
             sockets,
@@ -164,11 +164,10 @@ class RemoteCopies:
         """
         await self._node.wait_until_ready()
         kind = expand(self._node.store.view(), id).type
-        checkpoints = self._instances.runner.checkpoints(kind)
         sink = InstanceSink(
             self._node,
             self._storage,
-            checkpoints,
+            self._instances.runner,
             id,
             kind,
             sockets,

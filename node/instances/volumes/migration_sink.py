@@ -19,8 +19,8 @@ from lxdnode.drivers.storage.stream_format import Consumer, Fetch, Subvolume
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.config.validation import profile_ids
-from lxdnode.node.instances.driver.handle import InstanceHandle, InstancePaths
-from lxdnode.node.instances.driver.interface import CheckpointDriver
+from lxdnode.node.instances.driver.handle import InstancePaths
+from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes.volume_layout import layout_of
 from lxdnode.node.migration_protocol import messages
 from lxdnode.node.migration_protocol.messages import LIVE
@@ -53,7 +53,7 @@ class InstanceSink:
         self,
         node: Node,
         storage: Storage,
-        checkpoints: CheckpointDriver[InstanceHandle],
+        runner: Runner,
         id: str,
         instance_type: str,
         sockets: MigrationSockets,
@@ -66,7 +66,7 @@ class InstanceSink:
         self._is_admin = is_admin
         self._node = node
         self._storage = storage
-        self._checkpoints = checkpoints
+        self._runner = runner
         self._id = id
         self._type = instance_type
         self._layout = layout_of(instance_type)
@@ -239,7 +239,7 @@ class InstanceSink:
             NodeError: The checkpoint's ID map differs from the container's on this server.
             DriverError: The checkpoint is invalid or cannot be restored here.
         """
-        await trio.to_thread.run_sync(self._checkpoints.validate, self._id, what, state)
+        await trio.to_thread.run_sync(self._runner.checkpoints(self._type).validate, self._id, what, state)
 
     async def accept(self) -> None:
         """Report to the source that the migration succeeded."""
