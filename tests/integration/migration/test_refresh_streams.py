@@ -4,16 +4,21 @@ import json
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
+from lxdnode.drivers.linux.inode_flags import is_no_cow
+from tests.harness import failover
 from tests.harness.copy_site import Site, running_site
-from tests.harness.daemons import Daemon, within
+from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.programs import patched_daemon
 from tests.harness.programs.refreshes import watch_refreshes
-from tests.harness.random_files import MIB, Contents, contents
+from tests.harness.random_files import MIB, Contents, contents, write_at
 from tests.harness.refresh import read, snapshots, write
+from tests.harness.servers import PREFIX
+from tests.harness.vms import configure_host
 
 pytestmark = pytest.mark.slow
 
@@ -170,3 +175,49 @@ def test_interrupted_refresh_leaves_the_previous_copy(pair: Pair, fault: str) ->
         within(120, "the streams are deleted", lambda pool=pool: not any(pool.glob("images/.streams-*")))
     assert (pair.files(), snapshots(target, "copy")) == (before, ["s0"])
     assert pair.refresh() == "streams"
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("way", ["pool"])
+def test_virtual_machine_is_refreshed_between_pools(site: Site, way: str) -> None:
+    pair, server = Pair(site, way), site.near
+    configure_host(server)
+    server.lxc("init", "--vm", "--empty", "web", "--target", "m1", "--storage", "main", "--device", "root,size=16MiB")
+    disk = server.mounted / "storage-pools/main/containers/web/root.img"
+    copied = pair.pool / "containers/copy/root.img"
+    pair.flag("rsync").unlink(missing_ok=True)
+    for number in range(3):
+        write_at(disk, number * 4096, os.urandom(MIB))
+        server.lxc("snapshot", "web")
+        write_at(disk, 8 * MIB, os.urandom(4096))
+        server.lxc("copy", "--refresh", *ARGUMENTS[way], timeout=300)
+        assert copied.read_bytes() == disk.read_bytes()
+        write_at(copied, 0, b"only in the copy")
+    assert not pair.flag("rsync").exists()
+    if site.driver == "btrfs":
+        assert is_no_cow(copied) == is_no_cow(disk)
+    site.delete_all()
+
+
+@pytest.mark.release
+def test_protected_copy_fails_over_with_the_refreshed_files(directory: Path, image: bytes) -> None:
+    created = Cluster(directory / "protected", 3, PREFIX + "r")
+    created[2].program = patched_daemon(watch_refreshes)
+    with failover.failover_cluster(created, image, failover.PATIENT) as cluster:
+        api = cluster[1]
+        protection = ("--config", "cluster.failover=true", "--config", "cluster.failover.interval=5")
+        api.lxc("init", "bb", "web", "--target", "m1")
+        for version in ("one", "two", "three"):
+            api.lxc("snapshot", "web", version)
+            write(api, "web", "note", version.encode())
+            api.lxc("copy", "web", "copy", "--refresh", "--target", "m2", *protection)
+            refreshed_at = datetime.now(UTC)
+
+            def is_replicated(since: datetime = refreshed_at) -> bool:
+                return datetime.fromisoformat(failover.wait_protected(api, "copy")["replica_taken_at"]) > since
+
+            within(60, "the refreshed files are replicated", is_replicated)
+        assert not Path(f"{cluster[2].directory}.rsync").exists()
+        api.post("/1.0/instances/copy/failover", {})
+        assert api.get("/1.0/instances/copy")["location"] != "m2"
+        assert (read(api, "copy", "note"), snapshots(api, "copy")) == (b"three", ["one", "three", "two"])
