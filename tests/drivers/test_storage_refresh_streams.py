@@ -114,6 +114,16 @@ async def test_immutable_file_of_the_original_is_replaced_in_a_refresh_back(pool
 
 
 @only_btrfs
+async def test_base_that_is_over_its_quota_can_be_used_by_either_side(pools: list[Driver]) -> None:
+    here, there = pools
+    await here.set_quota(S1, SMALL)
+    for origin, pool in (here, there), (there, here):
+        (origin.path(C1) / "version").write_text(origin.pool)
+        await refresh(origin, pool, ["s1"], ["s1"])
+        await assert_same_files(origin, [C1], pool, [C1])
+
+
+@only_btrfs
 async def test_nested_subvolumes_are_kept_and_sent_incrementally(pools: list[Driver]) -> None:
     here, there = pools
     (here.path(C1) / "rootfs").mkdir()
