@@ -188,6 +188,7 @@ def install(patches: Patches) -> None:
         patches.replace(async_function, returning_soon(0))
     patches.replace(space.by_category, returning_soon({}))
     patches.set(replicas.BtrfsReplicas, "_is_unchanged", _is_unchanged)
+    patches.set(replicas.BtrfsReplicas, "size", returning_soon(0))
     patches.set(driver.Btrfs, "create", _create_pool)
     patches.set(driver.Btrfs, "mount", _mount_pool)
     patches.set(driver.Btrfs, "unmount", _unmount_pool)
