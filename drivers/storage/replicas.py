@@ -91,8 +91,8 @@ class Replicas(ABC):
     async def size(self, set_name: str, name: str) -> int:
         """Return the bytes that the files of a received copy take, including those that it shares with other copies."""
 
-    async def uncharged_size(self, volume: Volume) -> int:
-        """Return the bytes of a volume's files that do not count towards its quota."""
+    async def uncharged_size(self, set_name: str, name: str) -> int:
+        """Return the bytes of a copy's files that do not count towards the quota of its volume."""
         return 0
 
     async def make_way(self) -> None:  # noqa: B027  # btrfs keeps its own reserve for snapshots.

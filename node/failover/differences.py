@@ -5,6 +5,7 @@ The streams start from the copies that both members have, so their cost does not
 
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
 from functools import partial
 from urllib.parse import urlencode
 
@@ -12,12 +13,13 @@ import structlog
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.node.errors import NodeError, Unavailable, error_message
+from lxdnode.node.errors import NodeError, TooLarge, Unavailable, error_message
 from lxdnode.node.failover.diverged import IDLE_TIMEOUT
+from lxdnode.node.failover.intake import Arrival, Intake, max_size
 from lxdnode.node.failover.replication import SENT, Replication, replicas_in
 from lxdnode.node.failover.standby import RECEIVED
 from lxdnode.node.machinery.trio_util import run_until
-from lxdnode.node.records.failover import Divergence, VolumeRef
+from lxdnode.node.records.failover import Copy, Divergence, VolumeRef
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 
@@ -27,10 +29,11 @@ logger = structlog.get_logger(__name__)
 class Differences:
     """Both members' sides of that transfer."""
 
-    def __init__(self, node: Node, storage: Storage, replication: Replication) -> None:
+    def __init__(self, node: Node, storage: Storage, replication: Replication, intake: Intake) -> None:
         self._node = node
         self._storage = storage
         self._replication = replication
+        self._intake = intake
 
     async def receive(self, member: int, left: Divergence) -> dict[str, str]:
         """On the new member, add a copy of each volume's final state on `member` to the data of the replica.
@@ -41,6 +44,7 @@ class Differences:
 
         Raises:
             Unavailable: The old member has gone offline, or its disk hangs.
+            TooLarge: A volume exceeds its maximum size. Fetching its files would take as much space.
         """
         peers = self._node.peers
         names = {}
@@ -49,6 +53,8 @@ class Differences:
                 receive = partial(self._receive, member, left, volume)
                 try:
                     name = await run_until(receive, partial(peers.wait_offline, member))
+                except TooLarge:
+                    raise
                 except (NodeError, DriverError, OSError) as error:
                     logger.info("cannot fetch only the differences", volume=volume.name, error=error_message(error))
                     continue
@@ -64,12 +70,21 @@ class Differences:
         fields = {"id": volume.id, "pool": volume.pool, "kind": volume.kind.value, "name": volume.name}
         query = urlencode(fields | {"copy": name, "parent": parent})
         url = f"/internal/containers/{left.container}/differences?{query}"
+        set_name = RECEIVED + volume.id
+        replicas = replicas_in(self._storage, volume.pool)
+        limit = await max_size(self._node.store.view(), volume.id, replicas, set_name, parent)
+        driver = self._storage.driver(volume.pool)
+        arrival = Arrival(driver, replicas, set_name, Copy(volume, name), parent, limit, keeps_reserve=False)
         with trio.move_on_after(IDLE_TIMEOUT) as idle:
             async with self._node.peers.exchange(member, "GET", url) as exchange:
                 if exchange.status != 200:
                     raise NodeError(f"The old member returned HTTP status {exchange.status}")
-                replicas = replicas_in(self._storage, volume.pool)
-                await replicas.receive(RECEIVED + volume.id, name, parent, _extending(idle, exchange.chunks()))
+                async with (
+                    aclosing(_extending(idle, exchange.chunks())) as chunks,
+                    aclosing(self._intake.watch(arrival, chunks)) as watched,
+                ):
+                    await replicas.receive(set_name, name, parent, watched)
+            await self._intake.check_size(arrival)
             return name
         return None
 
@@ -87,7 +102,7 @@ class Differences:
         return replicas.send(SENT + volume.id, name, parent)
 
 
-async def _extending(idle: trio.CancelScope, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+async def _extending(idle: trio.CancelScope, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
     async for chunk in chunks:
         idle.deadline = trio.current_time() + IDLE_TIMEOUT
         yield chunk

@@ -9,16 +9,42 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator
 from dataclasses import dataclass, field
 
-from lxdnode.drivers.config import format_size
+from lxdnode.drivers.config import format_size, parse_size
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.replicas import Replicas
 from lxdnode.node.errors import NoSpace, TooLarge
+from lxdnode.node.instances.volumes.volume_layout import root_quota
+from lxdnode.node.projects.keys import PROJECT_KEYS, REPLICA_SIZE_RATIO
 from lxdnode.node.records.failover import Copy
+from lxdnode.node.records.instances import INSTANCES, expand
+from lxdnode.node.records.projects import find_project
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.store.tables import View
 
 _MIN_CREDIT, _MAX_CREDIT = 1 << 20, 1 << 30
 """Bounds of the bytes that a pool receives between two measurements of its free space."""
 _SIZE_CHECKS = 8
 """A stream that is longer than its copy's maximum size is checked after each such fraction of that size."""
+
+
+async def max_size(view: View, id: str, replicas: Replicas, set_name: str, name: str) -> int:
+    """Return the bytes that each received state of the volume with an ID may take, or 0 if the volume has no `size`.
+
+    Args:
+        name: Any copy of the volume that this member has in the set `set_name`.
+    """
+    if view.get(INSTANCES, id):
+        instance = expand(view, id)
+        project = find_project(view, instance.project)
+        size = root_quota(instance)
+    else:
+        volume = volumes_db.locate(view, id)[1]
+        project = find_project(view, volume.project)
+        size = parse_size(volume.config.get("size", ""))
+    if not size:
+        return 0
+    ratio = int(PROJECT_KEYS.value(project.config if project else {}, REPLICA_SIZE_RATIO))
+    return ratio * (size + await replicas.uncharged_size(set_name, name))
 
 
 @dataclass

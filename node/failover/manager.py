@@ -99,7 +99,7 @@ class Failover:
         self.move_recovery = MoveRecovery(node, storage, instances, self.planned_moves)
         self.releases = Releases(node, storage, instances, self.replication, reports, lease)
         self.diverged = DivergedData(node, storage, instances.runner, self.replication)
-        self.differences = Differences(node, storage, self.replication)
+        self.differences = Differences(node, storage, self.replication, self.standby.intake)
         self._takeovers = Takeovers(
             node, storage, instances, self.standby, self.diverged, self.differences, reports, lease, maas
         )

@@ -19,7 +19,6 @@ import msgspec
 import structlog
 import trio
 
-from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import registry, rsync
 from lxdnode.drivers.storage.base import BACKUP_YAML, Kind, Volume
@@ -27,6 +26,7 @@ from lxdnode.drivers.storage.replicas import Captured, Replicas
 from lxdnode.node.errors import Invalid, NodeError, Unavailable
 from lxdnode.node.failover import freshness, replica_db, status
 from lxdnode.node.failover.change_detection import ChangeDetector
+from lxdnode.node.failover.intake import max_size
 from lxdnode.node.failover.replica_db import Transfer
 from lxdnode.node.failover.standby_choice import choose_standby
 from lxdnode.node.http.connection import ConnectionBroken, HttpResponse
@@ -35,18 +35,16 @@ from lxdnode.node.instances.lifecycle.inflight import Sender
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.running.status_writer import StatusWriter
-from lxdnode.node.instances.volumes.volume_layout import root_quota
 from lxdnode.node.machinery.locks import Action, Effect
 from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations import turns
 from lxdnode.node.operations.cancellation import interruptible
-from lxdnode.node.projects.keys import PROJECT_KEYS, REPLICA_SIZE_RATIO
+from lxdnode.node.projects.keys import REPLICA_SIZE_RATIO
 from lxdnode.node.records.failover import REPLICAS, Copy, Replica, VolumeRef, has_diverged, replicas_of
 from lxdnode.node.records.instances import INSTANCES, Expanded, check_created, expand
-from lxdnode.node.records.projects import find_project
 from lxdnode.node.state import Node
-from lxdnode.node.storage import deletions, volumes_db
+from lxdnode.node.storage import deletions
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.retirement import original_of
 from lxdnode.node.store.tables import View
@@ -96,7 +94,7 @@ class ReplicaRequest(msgspec.Struct):
         replicas: What the standby has afterwards, by volume ID.
         parents: The names of the copies that it must fetch, each with the name of its parent or "". Without any, it
             only checks that it could start the replicas.
-        max_sizes: By volume ID, the bytes that each copy may take. A volume without a `size` has no entry.
+        max_sizes: By volume ID, the bytes that each copy may take, or 0 for any number.
     """
 
     transfer: Transfer
@@ -521,23 +519,11 @@ class Replication:
             for id, own in copies.items():
                 await self._capture_copy(id, own[-1])
         replicas = {id: Replica(tuple(own), taken_at) for id, own in copies.items()}
-        max_sizes = {id: size for id, own in copies.items() if (size := await self._max_size(own[-1].volume))}
+        max_sizes = {}
+        for id, own in copies.items():
+            pool = replicas_in(self._storage, own[-1].volume.pool)
+            max_sizes[id] = await max_size(self._node.store.view(), id, pool, SENT + id, own[-1].name)
         return ReplicaRequest(transfer, replicas, parents, max_sizes)
-
-    async def _max_size(self, volume: VolumeRef) -> int:
-        """Return the bytes that each copy of a volume may take on another member, or 0 if there is no limit."""
-        view = self._node.store.view()
-        if volume.kind is Kind.CONTAINER:
-            instance = expand(view, volume.id)
-            project, size = instance.project, root_quota(instance)
-        else:
-            record = volumes_db.locate(view, volume.id)[1]
-            project, size = record.project, parse_size(record.config.get("size", ""))
-        if not size:
-            return 0
-        settings = find_project(view, project)
-        ratio = int(PROJECT_KEYS.value(settings.config if settings else {}, REPLICA_SIZE_RATIO))
-        return ratio * (size + await replicas_in(self._storage, volume.pool).uncharged_size(volume.on_host))
 
     async def _plan_copies(self, id: str, previous: Replica) -> tuple[list[Copy], dict[str, str]]:
         """Return the copies of a volume's next replica, and the `parents` of the request for it."""

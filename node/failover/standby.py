@@ -54,7 +54,7 @@ class Standby:
     def __init__(self, node: Node, storage: Storage) -> None:
         self._node = node
         self._storage = storage
-        self._intake = Intake()
+        self.intake = Intake()
 
     def locked(self, ids: Iterable[str]) -> AbstractAsyncContextManager[None]:
         """Lock this member's replicas of some volumes."""
@@ -174,7 +174,7 @@ class Standby:
             if exchange.status != 200:
                 raise NodeError(f"The instance's member returned HTTP status {exchange.status} for {url}")
             try:
-                async with aclosing(self._intake.watch(arrival, exchange.chunks())) as chunks:
+                async with aclosing(self.intake.watch(arrival, exchange.chunks())) as chunks:
                     await replicas.receive(RECEIVED + id, copy.name, parent, chunks)
             except (DriverError, OSError) as error:
                 if any(words in str(error) for words in _LACK_OF_SPACE):
@@ -182,7 +182,7 @@ class Standby:
                 if parent and isinstance(error, DriverError):
                     raise PreconditionFailed(str(error)) from error
                 raise
-        await self._intake.check_size(arrival)
+        await self.intake.check_size(arrival)
 
     async def _names(self, id: str, pools: Iterable[str]) -> set[str]:
         return {name for pool in pools for name in await replicas_in(self._storage, pool).names(RECEIVED + id)}
@@ -250,7 +250,7 @@ class Standby:
                 reason = await self._reason_to_delete(id, replica)
                 volume = replica.copies[-1].volume.on_host if replica.copies else None
                 await prune_all(self._storage, RECEIVED + id, reason, volume=volume)
-                self._intake.note_deletion(RECEIVED + id)
+                self.intake.note_deletion(RECEIVED + id)
                 await self._transact(delete)
 
     async def _reason_to_delete(self, id: str, replica: Replica) -> deletions.Reason:

@@ -140,8 +140,8 @@ class ZfsReplicas(Replicas):
     async def size(self, set_name: str, name: str) -> int:
         return int((await get(await self._snapshot(set_name, name), "referenced"))[0])
 
-    async def uncharged_size(self, volume: Volume) -> int:
-        return (await quotas.read(self._datasets.path(dataset_name(volume)))).image
+    async def uncharged_size(self, set_name: str, name: str) -> int:
+        return (await quotas.read(await self._snapshot(set_name, name))).image
 
     async def make_way(self) -> None:
         if (await self._pool.space()).is_full:

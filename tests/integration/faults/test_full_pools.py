@@ -206,19 +206,25 @@ def test_failover_to_a_full_pool_is_followed_by_a_handover(cluster: Cluster, wri
         assert safe.isdisjoint(writer.missing(api, NAME))
 
 
-@on_btrfs
-def test_clones_cannot_fill_the_standby(cluster: Cluster, writer: rows.Writer) -> None:
+def clone_beyond_the_limit(cluster: Cluster) -> None:
+    """Give the volume a size of 20 MiB and clones that expand to 200 MiB, and wait until the status says so."""
     api = cluster[3]
     api.patch(f"{VOLUMES}/data", {"config": {"size": "20MiB"}})
     volume = cluster[1].mounted / f"storage-pools/{POOL}/custom/default_data"
     write_random(api, "/data/block", 1)
-    before = free_space(cluster[2])
-    block = (volume / "block").open("rb")
-    with block, (volume / "clones").open("wb") as clones:
+    with (volume / "block").open("rb") as block, (volume / "unfinished").open("wb") as clones:
         for number in range(1600):  # A stream has clones only for an extent with up to 1,024 references.
             os.copy_file_range(block.fileno(), clones.fileno(), MIB // 8, 0, number * MIB // 8)
-
+    (volume / "unfinished").rename(volume / "clones")
     wait_for_status(api, "would take more than 62.91MB", status="Unprotected")
+
+
+@on_btrfs
+def test_clones_cannot_fill_the_standby(cluster: Cluster, writer: rows.Writer) -> None:
+    api = cluster[3]
+    before = free_space(cluster[2])
+
+    clone_beyond_the_limit(cluster)
 
     within(40, "m2 has its space back", lambda: free_space(cluster[2]) > before - 65 * MIB)
     api.lxc("project", "set", "default", "limits.replica_size_ratio=20")
@@ -227,6 +233,19 @@ def test_clones_cannot_fill_the_standby(cluster: Cluster, writer: rows.Writer) -
         wait_for_standby(api, "m2")
     finally:
         api.lxc("project", "unset", "default", "limits.replica_size_ratio")
+
+
+@on_btrfs
+@pytest.mark.release
+def test_clones_are_not_fetched_in_a_forced_failover(cluster: Cluster, writer: rows.Writer) -> None:
+    api = cluster[3]
+    clone_beyond_the_limit(cluster)
+
+    api.command("failover", "force", NAME, "--yes")
+
+    writer.wait_for_rows("m2")
+    assert b"clones" not in api.lxc("exec", NAME, "--", "ls", "/data").stdout
+    assert failover.wait_set_aside(api)
 
 
 @on_both_drivers
