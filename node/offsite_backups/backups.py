@@ -30,7 +30,7 @@ from lxdnode.node.members.db import members, name_of
 from lxdnode.node.offsite_backups import catalog, manifest
 from lxdnode.node.offsite_backups.capture import Captured, CaptureLost, Capturer, Chain
 from lxdnode.node.offsite_backups.coverage import Subject, all_subjects, volume_subject, with_group
-from lxdnode.node.offsite_backups.jobs import PROGRESS, Jobs, Session
+from lxdnode.node.offsite_backups.jobs import POSTPONED, PROGRESS, Jobs, Session
 from lxdnode.node.offsite_backups.manifest import (
     DATABASE_TREE,
     FILES_PART,
@@ -89,7 +89,8 @@ class Backups:
             failed = partial(_record_failure, series=series)
             try:
                 async with catalog.recording(self._node, failed, "record failed backup"):
-                    id = await turns.restartable(partial(self._back_up_or_repeat, subject, series[0], operation))
+                    back_up = partial(self._back_up_or_repeat, subject, series[0], operation)
+                    id = await turns.restartable(back_up, partial(operation.progress(PROGRESS), POSTPONED))
             except OperationCancelled:
                 raise
             except Exception as error:

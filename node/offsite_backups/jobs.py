@@ -32,6 +32,8 @@ from lxdnode.node.store.tables import Tx, View
 T = TypeVar("T")
 PROGRESS = "backup_progress"
 """The key of an operation's metadata that has its progress."""
+POSTPONED = "Waiting for other long backups, to begin again"
+"""The progress of a job that has given way to shorter jobs."""
 CACHE = "backup-cache"
 """Subdirectory of the state directory with restic's cache, by target ID."""
 _MAX_QUEUEING = 600.0

@@ -18,7 +18,7 @@ from lxdnode.node.instances.config.validation import find_profiles_for_create
 from lxdnode.node.instances.sessions.execution import CommandRequest, ExecSession
 from lxdnode.node.offsite_backups import catalog
 from lxdnode.node.offsite_backups.catalog import Found
-from lxdnode.node.offsite_backups.jobs import PROGRESS, Jobs
+from lxdnode.node.offsite_backups.jobs import POSTPONED, PROGRESS, Jobs
 from lxdnode.node.offsite_backups.manifest import SavedBackup
 from lxdnode.node.offsite_backups.restore import Restores
 from lxdnode.node.offsite_backups.restore_plan import Plan, PlannedVolume, RestoreOptions
@@ -103,7 +103,7 @@ class RestoreTests:
 
         async with AsyncExitStack() as copy:
             async with self._jobs.turn(project):
-                plan = await turns.restartable(restore)
+                plan = await turns.restartable(restore, partial(operation.progress(PROGRESS), POSTPONED))
             operation.progress(PROGRESS)("Running the command")
             await self._instances.lifecycle.start(plan.instances[0].id)
             timeout = int(config.get(TIMEOUT) or _DEFAULT_TIMEOUT)

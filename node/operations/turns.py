@@ -183,11 +183,12 @@ _held: ContextVar[tuple[Queue, Turn]] = ContextVar("turn")
 """The innermost turn of the current task, or of the task that has started its operation."""
 
 
-async def restartable(work: Callable[[], Awaitable[T]]) -> T:
+async def restartable(work: Callable[[], Awaitable[T]], on_wait: Callable[[], None] = lambda: None) -> T:
     """Run work in the current turn, as a `cancellation.step`, without letting it hold up shorter work.
 
     Args:
         work: It may be stopped in its `interruptible` blocks, and is then called again.
+        on_wait: Called after such a stop, before the wait for the next turn.
 
     Raises:
         OperationCancelled: A client has cancelled the current operation.
@@ -207,6 +208,7 @@ async def restartable(work: Callable[[], Awaitable[T]]) -> T:
             except OperationCancelled:
                 if not step.is_postponed:
                     raise
+                on_wait()
     return results[0]
 
 

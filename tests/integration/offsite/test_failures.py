@@ -225,6 +225,29 @@ def test_backups_show_progress_queue_and_can_be_cancelled(server: Daemon, vault:
 
 
 @pytest.mark.release
+def test_short_backup_overtakes_long_ones(server: Daemon, vault: Path) -> None:
+    for name in ("web", "dns"):
+        server.post("/1.0/instances", {"name": name, "source": {"type": "none"}})
+    push_random(server, "db/more", 8)
+    data = push_random(server, "web/data", 8)
+    server.patch("/1.0", {"config": {"backups.concurrency": "1"}})
+    limit_upload(server, "100kbit")
+    first = start_backup(server, "db")
+    second = start_backup(server, "web")
+    wait_for_progress(server, second, "% of ")
+    wait_for_progress(server, second, "to begin again")
+
+    backup(server, "run", "dns")
+
+    assert [server.get(operation)["status"] for operation in (first, second)] == ["Running", "Running"]
+    limit_upload(server, "")
+    server.delete(first)
+    assert server.get(f"{second}/wait")["status"] == "Success"
+    backup(server, "restore", "web", "--name", "restored")
+    assert read_file(server, "restored/data") == data
+
+
+@pytest.mark.release
 @pytest.mark.parametrize("driver", ["dir", "btrfs"])
 def test_deletion_of_the_pool_ends_the_backup(server: Daemon, vault: Path, driver: str) -> None:
     server.lxc("storage", "create", "doomed", driver)
