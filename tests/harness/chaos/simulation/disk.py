@@ -20,7 +20,8 @@ from tests.harness.chaos.random_workload.model import POOLS
 from tests.harness.chaos.simulation import trees
 from tests.harness.chaos.simulation.world import world
 
-_POOL_SIZE = "size=1g,nr_inodes=100k"
+POOL_BYTES = 1 << 30
+_POOL_SIZE = f"size={POOL_BYTES},nr_inodes=100k"
 _WRITEBACK_INTERVAL = 30
 """Seconds after which the kernel has written everything by itself."""
 _MS_REMOUNT = 0x20

@@ -17,6 +17,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import restrict_to_root
 from lxdnode.drivers.storage.btrfs import driver, nesting, quotas, replicas, space, streams, subvolumes
 from lxdnode.drivers.storage.replicas import Captured
+from lxdnode.drivers.storage.usage import Space
 from tests.harness.chaos.simulation import disk, trees
 from tests.harness.chaos.simulation.fakes import transfers
 from tests.harness.chaos.simulation.fakes.patches import Patches, returning, returning_soon
@@ -151,6 +152,11 @@ async def _create_pool(pool: driver.Btrfs) -> dict[str, str]:
     return {**pool.config, "source": str(pool._file), "size": "5GiB"}
 
 
+async def _space(pool: driver.Btrfs) -> Space:
+    """A tmpfs is made full by shrinking it, but a real pool would keep its size, and so its reserve."""
+    return Space(disk.POOL_BYTES, (await pool._own_space()).free)
+
+
 async def _mount_pool(pool: driver.Btrfs) -> None:
     await pause(0.005, 0.05)
     pool.mount_point.mkdir(parents=True, exist_ok=True)
@@ -194,5 +200,5 @@ def install(patches: Patches) -> None:
     patches.set(driver.Btrfs, "unmount", _unmount_pool)
     patches.set(driver.Btrfs, "grow", returning_soon(None))
     patches.set(driver.Btrfs, "backing_file_gauges", returning_soon([]))
-    patches.set(driver.Btrfs, "space", driver.Btrfs._own_space)
+    patches.set(driver.Btrfs, "space", _space)
     patches.set(driver.Btrfs, "is_mounted", property(lambda pool: pool.mount_point in disk.mounted_pools))
