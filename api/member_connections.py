@@ -64,7 +64,8 @@ class ConnectionPool:
         member_record = find_member(self._node.store.view(), number)
         if member_record is None or member_record.phase == "removed":
             raise Unavailable(f"member {number} is not in the cluster")
-        key = (number, member_record.address, member_record.fingerprint, self._node.client_keypair.fingerprint)
+        address = self._node.address_overrides.address_of(member_record)
+        key = (number, address, member_record.fingerprint, self._node.client_keypair.fingerprint)
         kept = None if fresh else self._take(key)
         stream = kept or await self._dial(number, caller)
         link = MemberConnection(stream, member_record.name, kept is not None)

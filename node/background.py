@@ -4,7 +4,7 @@ from functools import partial
 
 import trio
 
-from lxdnode.node.cluster_admin import health, resync, upgrade, voters
+from lxdnode.node.cluster_admin import health, new_addresses, resync, upgrade, voters
 from lxdnode.node.diagnostics import instance_checks
 from lxdnode.node.failover import monitor as failover_monitor
 from lxdnode.node.instances import logs
@@ -20,6 +20,7 @@ from lxdnode.node.records.members import MEMBERS
 from lxdnode.node.records.networks import PORT_BACKLOG
 from lxdnode.node.records.storage import VOLUME_BACKUPS
 from lxdnode.node.records.trash import TRASH
+from lxdnode.node.server import tls_endpoints
 from lxdnode.node.services import Services
 from lxdnode.node.storage import transfer, trash_volumes
 from lxdnode.raft.node import RaftNode
@@ -39,6 +40,7 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
     networks = parts.networks
     instances = parts.instances
     reconcilers = [one for owner in (storage, networks, parts.images, instances) for one in owner.reconcilers()]
+    listeners = tls_endpoints.TASK
     on_host = partial(Task, after=host_may_change)
     when_ready = partial(Task, after=node.ready)
     return (
@@ -62,7 +64,13 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
         *parts.notifier.tasks(raft, FAILOVERS.name),
         Task("port-backlog", partial(ports.work_off_backlog, node.store, raft), tables=[PORT_BACKLOG.name]),
         Task("launches", partial(instances.launches.run, raft)),
-        Task("listeners", partial(run_reconcilers, node.tasks, "listeners", parts.endpoints.reconcilers(), raft)),
+        Task(listeners, partial(run_reconcilers, node.tasks, listeners, parts.endpoints.reconcilers(), raft)),
+        Task(
+            "new-addresses",
+            partial(new_addresses.record_own_address, node),
+            tables=[MEMBERS.name],
+            wakeup=parts.endpoints.overrides_changed,
+        ),
         node.deletion_retries.task,
         node.sagas.task,
         on_host("reconcilers", partial(run_reconcilers, node.tasks, "reconcilers", reconcilers, raft)),

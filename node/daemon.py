@@ -75,7 +75,7 @@ from lxdnode.node.operations.operations import Operations
 from lxdnode.node.projects import admission
 from lxdnode.node.records import phases
 from lxdnode.node.records.projects import project_id
-from lxdnode.node.records.schema import SCHEMA
+from lxdnode.node.records.schema import schema
 from lxdnode.node.records.schema_version import check_stored_version
 from lxdnode.node.server.configuration import Configuration
 from lxdnode.node.server.environment import HostInfo
@@ -195,8 +195,8 @@ class _Daemon:
 
     def _node(self, opened: RaftNode, own: KeyPair, nursery: trio.Nursery) -> Node:
         """Build the daemon state that all services share."""
-        store = Store(opened, opened.identity.member, SCHEMA, _admit)
-        self._peers = Peers(self._directory, store)
+        records = schema(lambda member: node.address_overrides.address_of(member))
+        store = Store(opened, opened.identity.member, records, _admit)
         view = store.view()
         presented = own
         if member_db.is_clustered(view):
@@ -209,7 +209,9 @@ class _Daemon:
         nursery.start_soon(self._journal.run)
         operations = Operations(nursery, store.member, incarnation, self._events.operation, self._journal)
         self._events.location = operations.location = lambda: member_db.name_of(store.view(), store.member)
-        return Node(self._directory, store, own, presented, operations)
+        node: Node = Node(self._directory, store, own, presented, operations)
+        self._peers = node.peers
+        return node
 
     async def _open(self, sessions: RaftSupervisor, own: KeyPair) -> RaftNode:
         """Open this member's Raft log. If it is corrupt or missing, resynchronize it from other members if possible."""

@@ -16,6 +16,7 @@ from lxdnode.node.machinery.locks import Locks
 from lxdnode.node.machinery.sagas import Sagas
 from lxdnode.node.machinery.tasks import TaskRunner, Wakeup
 from lxdnode.node.machinery.work_queue import WorkQueue
+from lxdnode.node.members.address_overrides import AddressOverrides
 from lxdnode.node.members.db import find_member
 from lxdnode.node.members.members import Members
 from lxdnode.node.members.peers import Peers
@@ -114,7 +115,12 @@ class Node:
     @cached_property
     def peers(self) -> Peers:
         """Connections to the other cluster members."""
-        return Peers(self.directory, self.store)
+        return Peers(self.directory, self.store, self.address_overrides.address_of)
+
+    @cached_property
+    def address_overrides(self) -> AddressOverrides:
+        """The addresses from `lxd-node cluster set-addresses` that the database does not have yet."""
+        return AddressOverrides(self.local_state)
 
     @cached_property
     def local_state(self) -> LocalState:
@@ -133,6 +139,12 @@ class Node:
         Advance it before changing the host. Local state writes do so automatically.
         """
         return WatermarkWriter(self.directory, self.store)
+
+    def unrecorded_address(self) -> str:
+        """Return the new host:port of this member if the database does not have it yet, or else ""."""
+        member = find_member(self.store.view(), self.member)
+        overrides = self.address_overrides
+        return overrides.address_of(member) if member and overrides.is_overridden(member) else ""
 
     def switch_raft_node(self, log: RaftNode, member: int) -> None:
         """Replace this daemon's Raft node and member ID, for example after joining a cluster."""

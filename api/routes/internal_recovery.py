@@ -1,7 +1,8 @@
-"""Internal endpoints for cluster recovery, database backup and restore, used by the `lxd-node` command."""
+"""Internal endpoints of the `lxd-node` command for cluster recovery, new addresses, and database backups."""
 
 from collections.abc import AsyncIterator
 
+import msgspec
 import trio
 from quart.wrappers import Response
 
@@ -9,6 +10,7 @@ from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import raw, sync
 from lxdnode.api.route import ApiBlueprint
+from lxdnode.node.cluster_admin.new_addresses import set_addresses
 from lxdnode.node.cluster_admin.recovery import Recovery
 
 blueprint = ApiBlueprint("internal_recovery", __name__)
@@ -47,6 +49,19 @@ async def recover(request: ApiRequest) -> Response:
     Fails with 412 if another surviving member has a more recent Raft log.
     """
     return sync(await _recovery(request).recover())
+
+
+class AddressesPut(msgspec.Struct):
+    """The new `host[:port]` of members, by name."""
+
+    addresses: dict[str, str]
+
+
+@blueprint.api_route("PUT", "/internal/cluster/addresses", permission=Permission.ADMIN, body=AddressesPut)
+async def put_addresses(request: ApiRequest) -> Response:
+    """Tell this member the new addresses of the members, including its own. This needs no quorum."""
+    body = await request.json(AddressesPut)
+    return sync(await set_addresses(request.node, request.services.endpoints, body.addresses))
 
 
 @blueprint.api_route("GET", "/internal/cluster/backup", permission=Permission.ADMIN)

@@ -29,7 +29,9 @@ _LIST = ("name", "url", "role", "status", "message", "version", "heartbeat_age",
 _STATUS = ("name", "role", "phase", "heartbeat_age", "clock_skew", "applied", "certificate", "version")
 
 
-@click.group(commands=[recovery.recover, recovery.backup, recovery.restore, cluster_certificate])
+@click.group(
+    commands=[recovery.set_addresses, recovery.recover, recovery.backup, recovery.restore, cluster_certificate]
+)
 def cluster() -> None:
     """Inspect and manage the cluster and its members."""
 

@@ -23,6 +23,7 @@ HOST_COMMANDS = frozenset(
         "cluster leave",
         "cluster recover",
         "cluster restore",
+        "cluster set-addresses",
         "daemon",
         "failover drain",
         "forget",

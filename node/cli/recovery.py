@@ -1,4 +1,4 @@
-"""The `lxd-node cluster recover`, `backup` and `restore` commands for disaster recovery."""
+"""The `lxd-node cluster set-addresses`, `recover`, `backup` and `restore` commands, which bring a cluster back."""
 
 import os
 import stat
@@ -11,6 +11,35 @@ import click
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import confirm, escape_unprintable, progress, show_dropped, yes_option
+
+
+@click.command("set-addresses")
+@directory_option
+@click.argument("pairs", metavar="MEMBER=HOST[:PORT]...", nargs=-1, required=True)
+def set_addresses(directory: str | None, pairs: tuple[str, ...]) -> None:
+    """Tell this member the new addresses of the members, after their hosts have moved to another network.
+
+    Run the same command on every member. It needs no quorum, drops no member, and can be repeated. The cluster resumes
+    as soon as a majority of the voters has the new addresses.
+
+    A member that is not named keeps its address, and a member without a new PORT keeps its port.
+    """
+    addresses: dict[str, str] = {}
+    for pair in pairs:
+        name, _equals, address = pair.rpartition("=")
+        if not name:
+            raise click.UsageError(f'"{pair}" is not of the form MEMBER=HOST[:PORT]')
+        if name in addresses:
+            raise click.UsageError(f'The member "{name}" is named twice')
+        addresses[name] = address
+    result = Client(state_directory(directory)).request("PUT", "/internal/cluster/addresses", {"addresses": addresses})
+    own = result["name"]
+    lines = [f"{own} now listens on {result['addresses'][own]}"]
+    lines += [f"{own} connects to {name} at {address}" for name, address in result["addresses"].items() if name != own]
+    lines += [f"Note: {note}" for note in result["notes"]]
+    lines.append('Run the same command on every other member. Then check the cluster with "lxd-node status".')
+    for line in lines:
+        click.echo(escape_unprintable(line))
 
 
 @click.command()

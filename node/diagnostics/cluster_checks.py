@@ -9,13 +9,16 @@ from lxdnode.node.failover import status as failover_status
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members import db as member_db
+from lxdnode.node.members.address_overrides import moved_settings
 from lxdnode.node.members.members import BLOCKED, OFFLINE, Members, daemon_version, member_status
 from lxdnode.node.records.certificates import TABLES
 from lxdnode.node.records.instances import INSTANCES, STOPPED, Expanded, expand
 from lxdnode.node.records.members import settings_of
 from lxdnode.node.records.notifications import NO_QUORUM_REMEDY, Severity
 from lxdnode.node.records.schema_version import required_release
+from lxdnode.node.server.tls_endpoints import is_missing_on_host
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
+from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
 from lxdnode.node.tls import keypair
 
@@ -28,7 +31,7 @@ async def check_members(context: Context) -> list[Finding]:
     node, view = context.require_daemon().node, context.view
     if reason := node.store.exclusion_reason:
         return [Finding(FindingType.MEMBER_EXCLUDED, "high", reason, "See the manual's page on recovery")]
-    findings = []
+    findings = list(_check_addresses(node, view))
     if level := node.log.status().needs_level:  # This member's database has stopped before the change of the version.
         name = member_db.name_of(view, context.member)
         message = f"Member {name} is too old for this cluster, and no longer applies the cluster's changes"
@@ -51,7 +54,11 @@ async def check_members(context: Context) -> list[Finding]:
         if status.status == OFFLINE and member.number != context.member:
             instances = await instances_at_stake(view, member.number, node.members)
             type = FindingType.MEMBER_OFFLINE
-            remedy = f"Start lxd-node on {name}, and check that {member.address} is reachable"
+            remedy = (
+                f"Start lxd-node on {name}, and check that {node.address_overrides.address_of(member)} is reachable"
+            )
+            if node.address_overrides.is_overridden(member):
+                remedy += f'. Run "lxd-node cluster set-addresses" on {name} too'
             if not missing:  # A removal needs a quorum.
                 remedy += f". If it is lost for good, run: lxd-node cluster remove {name} --force"
         elif status.status == BLOCKED:
@@ -65,6 +72,30 @@ async def check_members(context: Context) -> list[Finding]:
             Finding(type, severity, message, remedy, name, url, cluster_wide=True, is_outage=bool(instances))
         )
     return findings
+
+
+def _check_addresses(node: Node, view: View) -> Iterator[Finding]:
+    """Check that this host has its member's address, and that it expects the other members where they say they are."""
+    overrides = node.address_overrides
+    config = node.settings.all()
+    for member in member_db.members(view) if member_db.is_clustered(view) else ():
+        name = member.name
+        address = overrides.address_of(member)
+        url = f"{_MEMBERS_URL}/{name}"
+        if member.number == node.member:
+            if is_missing_on_host(config | moved_settings(config, address)):
+                message = (
+                    f"The host of {name} no longer has the address {address}, so other members cannot connect to it"
+                )
+                remedy = (
+                    "Give the host that address again. If the hosts have new addresses, run on each member: "
+                    "lxd-node cluster set-addresses MEMBER=ADDRESS..."
+                )
+                yield Finding(FindingType.MEMBER_ADDRESS, "high", message, remedy, name, url)
+        elif address != member.address and node.members.has_quorum() and member.number in node.members.reachable():
+            message = f"This member connects to {name} at {address}, but {name} has the address {member.address}"
+            remedy = f'Run "lxd-node cluster set-addresses" with the correct addresses, here and on {name}'
+            yield Finding(FindingType.MEMBER_ADDRESS, "moderate", message, remedy, name, url)
 
 
 async def instances_at_stake(view: View, member: int, members: Members) -> str:

@@ -30,6 +30,7 @@ class FindingType(StrEnum):
     MEMBER_OFFLINE = "Offline cluster member"
     MEMBER_OUTDATED = "Outdated cluster member"
     MEMBER_EXCLUDED = "Excluded from the cluster"
+    MEMBER_ADDRESS = "Member address has changed"
     CLOCK_SKEW = "Time skew detected between leader and local"
 
     # The daemon

@@ -225,16 +225,20 @@ def activate_key(tx: Tx, number: int, own: KeyPair) -> None:
     tx.put(MEMBERS, str(number), taken)
 
 
-def set_address(tx: Tx, number: int, address: str) -> None:
-    """Change a member's address.
-
-    Raises:
-        Invalid: Another member has that address.
-    """
-    for other in members(tx):
+def check_address_unused(view: View, number: int, address: str) -> None:
+    """Raise Invalid if a member other than the one with the ID `number` has an address."""
+    for other in members(view):
         if other.number != number and other.address == address:
             raise Invalid(f"cluster already has node with address {address}")
-    tx.put(MEMBERS, str(number), msgspec.structs.replace(_get_member(tx, number), address=address))
+
+
+def set_address(tx: Tx, number: int, address: str) -> None:
+    """Change a member's address."""
+    old = _get_member(tx, number)
+    if address != old.address:
+        tx.put(
+            MEMBERS, str(number), msgspec.structs.replace(old, address=address, address_changes=old.address_changes + 1)
+        )
 
 
 def bootstrap(tx: Tx, number: int, name: str, address: str, certificate: str) -> None:

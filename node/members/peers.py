@@ -4,6 +4,7 @@ import math
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
 from functools import lru_cache, partial
+from operator import attrgetter
 from pathlib import Path
 
 import trio
@@ -16,7 +17,7 @@ from lxdnode.node.http.keepalive import enable_tcp_keepalive
 from lxdnode.node.machinery.trio_util import StreamWrapper, run_until, take_turn, unwrap_exception_groups
 from lxdnode.node.members.db import find_member, name_of, pins
 from lxdnode.node.members.members import REACHABLE_WITHIN
-from lxdnode.node.records.members import MEMBERS
+from lxdnode.node.records.members import MEMBERS, Member
 from lxdnode.node.store.store import Store
 from lxdnode.node.store.tables import View
 from lxdnode.node.tls.chain_limits import reject_expensive_chains
@@ -39,9 +40,17 @@ _QUERY_LIMIT = 120.0
 
 
 class Peers:
-    """Connects to cluster members by ID. `directory` contains server.crt and server.key."""
+    """Connects to cluster members by ID.
 
-    def __init__(self, directory: Path, store: Store) -> None:
+    Args:
+        directory: Contains server.crt and server.key.
+        address_of: Returns the host:port at which to dial a member.
+    """
+
+    def __init__(
+        self, directory: Path, store: Store, address_of: Callable[[Member], str] = attrgetter("address")
+    ) -> None:
+        self._address_of = address_of
         self._directory = directory
         self._store = store
 
@@ -56,7 +65,7 @@ class Peers:
             raise Unavailable(f"member {number} is not in the cluster")
         keys = pins(member)
         try:
-            return await dial_member(self._directory, member.address, keys)
+            return await dial_member(self._directory, self._address_of(member), keys)
         except Unavailable as error:
             raise Unavailable(f"{error}. Start lxd-node on member {member.name}, or check its network") from error
 
@@ -72,7 +81,7 @@ class Peers:
         """Return a member's address and accepted key fingerprints, or empty values if it has no record."""
         view = self._store.view()
         member = find_member(view, number)
-        return (member.address, pins(member)) if member else ("", set())
+        return (self._address_of(member), pins(member)) if member else ("", set())
 
     @asynccontextmanager
     async def connected(self, number: int) -> AsyncIterator[trio.abc.Stream]:

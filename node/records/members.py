@@ -21,6 +21,7 @@ class Member(Record, frozen=True):
 
     Attributes:
         address: host:port, or "" if the member does not listen on the network.
+        address_changes: How often the address has changed. A change ends the other members' overrides of it.
         certificate: The member's own PEM certificate, which it presents as a client.
         next_fingerprint: Fingerprint of the certificate that it is switching to, or "".
         incarnation: Incremented at each daemon start.
@@ -35,6 +36,7 @@ class Member(Record, frozen=True):
     voter: bool = False
     name: str = STANDALONE
     address: str = ""
+    address_changes: int = 0
     fingerprint: str = ""
     certificate: str = ""
     next_fingerprint: str = ""

@@ -11,7 +11,8 @@ NO_QUORUM = "Cluster has no quorum"
 """The type of the problem that the members report without a leader."""
 NO_QUORUM_REMEDY = (
     'Run "lxd-node status" on the missing members: they may have a quorum of their own. Bring them or their network '
-    "back. Only if they are lost for good, run: lxd-node cluster recover"
+    'back. If their addresses have changed, run "lxd-node cluster set-addresses" on each member. '
+    "Only if they are lost for good, run: lxd-node cluster recover"
 )
 
 

@@ -1,9 +1,11 @@
 """Answer the store's questions about the records, which the store cannot import."""
 
+from collections.abc import Callable
+
 import msgspec
 
 from lxdnode.node.records import lifecycle_events
-from lxdnode.node.records.members import MEMBERS
+from lxdnode.node.records.members import MEMBERS, Member
 from lxdnode.node.records.schema_version import outdated_message
 from lxdnode.node.store.store import Schema
 from lxdnode.node.store.tables import Tx, View
@@ -17,9 +19,14 @@ def _with_events(tx: Tx, change: Transaction) -> Transaction:
     return msgspec.structs.replace(change, events=events, location=location, requestor=client)
 
 
-def _describe_member(view: View, number: int) -> str:
-    member = view.get(MEMBERS, str(number))
-    return f"{member.name} ({member.address})" if member else ""
+def schema(address_of: Callable[[Member], str]) -> Schema:
+    """Return the schema of a store whose errors show each member at the host:port that `address_of` returns."""
+
+    def describe_member(view: View, number: int) -> str:
+        member = view.get(MEMBERS, str(number))
+        return f"{member.name} ({address_of(member)})" if member else ""
+
+    return Schema(_with_events, describe_member, outdated_message)
 
 
-SCHEMA = Schema(_with_events, _describe_member, outdated_message)
+SCHEMA = schema(lambda member: member.address)

@@ -10,9 +10,9 @@ import trio
 from lxdnode.drivers.network.overlay import wireguard
 from lxdnode.node.acme import lego
 from lxdnode.node.auth import logins
-from lxdnode.node.errors import Forbidden, Invalid, NodeError
-from lxdnode.node.members.db import is_clustered, set_address
-from lxdnode.node.server.tls_endpoints import Listener
+from lxdnode.node.errors import Forbidden, Invalid, NodeError, Unavailable
+from lxdnode.node.members.db import check_address_unused, is_clustered, set_address
+from lxdnode.node.server.tls_endpoints import Listener, bind_each
 from lxdnode.node.settings import acme_keys, oidc
 from lxdnode.node.settings import db as setting_db
 from lxdnode.node.settings.keys import (
@@ -122,6 +122,10 @@ class Configuration:
         if moves:
             if is_clustered(self._node.store.view()):
                 setting_db.advertised_address(after)
+                # Fail before the old address is given up. If the host has lost it, it cannot be bound again.
+                self._node.store.check_quorum()
+                if address := self._node.unrecorded_address():
+                    raise Unavailable(f"Nothing was changed: this member is still moving to {address}. Try again")
             await self._listener.listen(setting_db.listen_addresses(after))
         try:
             debug, old = (with_port(side.get(DEBUG_ADDRESS, "")) for side in (after, before))
@@ -131,7 +135,7 @@ class Configuration:
         except BaseException:
             if moves:
                 with trio.CancelScope(shield=True):
-                    await self._listener.listen(setting_db.listen_addresses(before))
+                    await bind_each(self._listener, setting_db.listen_addresses(before))
             raise
 
     def _write(self, tx: Tx, values: Mapping[str, Any], hashed: str, replace: bool) -> None:
@@ -142,7 +146,9 @@ class Configuration:
         if changed & oidc.TRUST_KEYS:
             logins.revoke_single_sign_on(tx)
         if changed & {ADDRESS, CLUSTER_ADDRESS} and is_clustered(tx):
-            set_address(tx, member, setting_db.advertised_address(effective(tx, member)))
+            address = setting_db.advertised_address(effective(tx, member))
+            check_address_unused(tx, member, address)
+            set_address(tx, member, address)
 
     async def authorize(self, password: str, *, is_trusted: bool) -> Callable[[View], None]:
         """Authorize a client that is already trusted or knows the trust password.

@@ -1,20 +1,25 @@
 """Keep the TLS listener's addresses and certificates in sync with the database, and rotate certificates."""
 
+import errno
+import socket
 from collections.abc import Collection, Mapping
+from ipaddress import ip_address
 from typing import Protocol
 
 import structlog
 import trio
 
-from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.errors import Invalid, NodeError, Unavailable
+from lxdnode.node.machinery.tasks import Subject, Wakeup
 from lxdnode.node.machinery.trio_util import unwrap_exception_groups
 from lxdnode.node.members import db as member_db
+from lxdnode.node.members.address_overrides import moved_settings
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.records.acme import ACME_CERTIFICATES, CURRENT
 from lxdnode.node.records.members import CLUSTERS, Member
 from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.settings.db import listen_addresses
-from lxdnode.node.settings.keys import ADDRESS_KEYS
+from lxdnode.node.settings.keys import ADDRESS, ADDRESS_KEYS, CLUSTER_ADDRESS
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.node.tls import keypair
@@ -22,6 +27,9 @@ from lxdnode.node.tls.keypair import KeyPair
 
 logger = structlog.get_logger(__name__)
 
+TASK = "listeners"
+"""Name of the background task that runs `Endpoints.reconcilers`."""
+_APPLY = "apply"
 _CONFIRM_TIMEOUT = 5.0
 """Seconds for a member to confirm that it has stored a new key."""
 
@@ -50,12 +58,48 @@ class Listener(Protocol):
         """Set the certificates for the clients that request certain DNS names."""
 
 
+async def bind_each(listener: Listener, wanted: Collection[str]) -> dict[str, str]:
+    """Listen on those of the `wanted` addresses that can be bound, and on no others. Return the errors by address."""
+    errors = {}
+    await listener.listen(set(listener.addresses).intersection(wanted))
+    for address in wanted:
+        try:
+            await listener.listen({address, *listener.addresses})
+        except NodeError as error:
+            errors[address] = str(error)
+    return errors
+
+
+def is_missing_on_host(config: Mapping[str, str]) -> bool:
+    """Return whether this host lacks the IP address on which a member with these settings listens for the others.
+
+    A host name is not resolved. Behind a wildcard listener, any address passes, because a router may translate it.
+    """
+    address = config.get(CLUSTER_ADDRESS) or config.get(ADDRESS, "")
+    if address not in listen_addresses(config):
+        return False
+    try:
+        host = ip_address(address.rpartition(":")[0].strip("[]"))
+        with socket.socket(socket.AF_INET6 if host.version == 6 else socket.AF_INET) as probe:
+            probe.bind((str(host), 0))
+    except ValueError:
+        return False
+    except OSError as error:
+        return error.errno == errno.EADDRNOTAVAIL
+    return False
+
+
 class Endpoints:
-    """Manages this member's listen addresses and TLS certificates."""
+    """Manages this member's listen addresses and TLS certificates.
+
+    Attributes:
+        overrides_changed: Set when this member has been given new addresses.
+    """
 
     def __init__(self, node: Node, listener: Listener) -> None:
         self._node = node
         self._listener = listener
+        self.overrides_changed = Wakeup()
 
     def set_certificate(self, pair: KeyPair) -> None:
         """Switch the server certificate for new connections."""
@@ -65,7 +109,7 @@ class Endpoints:
     def reconcilers(self) -> list[Reconciler]:
         """Return the reconcilers for the listen addresses and the certificates."""
         return [
-            Reconciler("apply", SETTINGS.name, lambda: ADDRESS_KEYS, self.reconcile_address),
+            Reconciler(_APPLY, SETTINGS.name, lambda: ADDRESS_KEYS, self.reconcile_address),
             Reconciler(
                 "present the certificate of", CLUSTERS.name, lambda: [CLUSTERS.name], self.reconcile_certificate
             ),
@@ -99,17 +143,37 @@ class Endpoints:
         Raises:
             NodeError: An address could not be bound. The last failure is reported.
         """
-        listener, wanted = self._listener, listen_addresses(self._node.settings.all())
-        failed: NodeError | None = None
-        for address in wanted:
-            try:
-                await listener.listen({address, *listener.addresses} & set(wanted))
-            except NodeError as error:
-                failed = NodeError(f"{address}: {error}")
-        if not wanted:
-            await listener.listen(())
-        if failed is not None:
-            raise failed
+        if errors := await self.listen_where_possible():
+            raise NodeError(": ".join(errors.popitem()))
+
+    async def listen_where_possible(self) -> dict[str, str]:
+        """Listen on this member's addresses, and return the error for each address that cannot be bound."""
+        config = self._node.settings.all()
+        if address := self._node.unrecorded_address():
+            config |= moved_settings(config, address)
+        errors = await bind_each(self._listener, listen_addresses(config))
+        if not errors:  # The reconciler may not retry its earlier failures for a minute.
+            for key in ADDRESS_KEYS:
+                self._node.tasks.resolve(TASK, Subject(_APPLY, SETTINGS.name, key))
+        return errors
+
+    async def listen_as(self, address: str) -> None:
+        """Listen for the other members on a new host:port, in place of the present one.
+
+        Raises:
+            Invalid: The address cannot be bound.
+        """
+        config = self._node.settings.all()
+        config |= moved_settings(config, address)
+        failure = f"Nothing was changed: {member_db.name_of(self._node.store.view(), self._node.member)} (this host)"
+        if is_missing_on_host(config):
+            raise Invalid(f"{failure} does not have the address {address}. Configure it first, or correct the list")
+        wanted = listen_addresses(config)
+        needed = address if address in wanted else config[ADDRESS]
+        try:
+            await self._listener.listen({needed, *self._listener.addresses} & set(wanted))
+        except NodeError as error:
+            raise Invalid(f"{failure} cannot use the address {address}: {error}") from error
 
     # Certificates
 

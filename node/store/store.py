@@ -383,7 +383,10 @@ class Store:
         names = self._names(error.missing)
         if not names:
             return f"No quorum: {error}. Nothing was changed; try again in a moment"
-        return f"No quorum: nothing was changed. Start the missing members or restore their network: {names}"
+        return (
+            f"No quorum: nothing was changed. Start the missing members or restore their network: {names}. "
+            'If their addresses have changed, run "lxd-node cluster set-addresses" on each member'
+        )
 
     def _with_missing(self, message: str) -> str:
         names = self._names(self.log.status().missing)
