@@ -53,22 +53,28 @@ _DAMAGED = "the repository is damaged"
 _REFUSED = "the server has refused the request. Check the credentials and their permissions"
 _UNREACHABLE = "the target is unreachable. Check its server and the network"
 _ABSENT = "the location has no repository. Check it, and that it is mounted"
+_FULL = "the target is full. Free up space there, or enlarge it"
+_PROBABLY_FULL = (
+    "the target is probably full: its server responds, but cannot store data. Check its free space and quota"
+)
+_NO_SPACE = "(no space left on device|disk quota exceeded)"
 _CAUSES = {
     "specified bucket does not exist": _ABSENT,
     "wrong password or no key found": "the key does not open the repository. Use the key that it was created with",
     "ciphertext verification|hash does not match|invalid data|pack id does not match|not found in (index|repo)"
     r"|pack \w+: (does not exist|unexpected file size)"
     r"|load\(<data/.*(no such file|not exist|not found|too short|readfull: unexpected eof)": _DAMAGED,
-    "/restore/.*(no space left on device|disk quota exceeded)": (
+    f"/restore/.*{_NO_SPACE}": (
         "the restored files do not fit into their storage pool or into their volume's size. Make room there"
     ),
-    "no space left on device|disk quota exceeded|insufficient storage": (
-        "no space is left on the target or in the state directory or pool. Free up space"
-    ),
+    rf"(save\(<|{DIRECTORY}/|sftp: ).*{_NO_SPACE}|insufficient storage": _FULL,
+    _NO_SPACE: "no space is left on the target or in the state directory or pool. Free up space",
     "host key verification failed": "the server's host key is not the one in ssh.host_key. Correct that key",
     "x509: ": "the server's certificate is not trusted. Check its name and expiry, or give its issuer with --ca-file",
     r"permission denied \(|unauthorized|forbidden|access ?denied|signature we calculated|access key": _REFUSED,
     "dial tcp|connect to host|resolve hostname|connection (refused|reset|lost|closed)|not responding": _UNREACHABLE,
+    # OpenSSH and rclone have no error of their own for a full disk.
+    r"save\(<.*(ssh_fx_failure|500 internal server error)": _PROBABLY_FULL,
 }
 """Explanations of restic's error output, by pattern. The first match decides."""
 
@@ -516,7 +522,7 @@ def _is_futile(line: str, is_check: bool) -> bool:
     """Return whether a line of restic's error output announces a retry that is not worth waiting for."""
     if "retrying after" not in line:
         return False
-    if (cause := _cause(line)) and cause != _UNREACHABLE:
+    if (cause := _cause(line)) and cause not in (_UNREACHABLE, _PROBABLY_FULL):  # These two may pass.
         return True
     # A check also retries a file that the target's disk cannot read, and must go on to report it.
     return bool(_RETRY.search(line)) and (cause == _UNREACHABLE or not is_check)

@@ -274,10 +274,10 @@ def test_full_target(server: Daemon, vault: Path) -> None:
         data = push_random(server, "db/data")
         backup(server, "run", "db")
         push_random(server, "db/data")
-        assert "no space is left on the target" in refused(server, "run", "db")
+        assert "the target is full" in refused(server, "run", "db")
         assert status_of(server, "db")["status"] == "Failed"
         run(*enter, "sh", "-c", 'cat /dev/zero > "$0/filler"', str(vault), check=False)
-        assert "no space is left on the target" in refused(server, "run", "db")
+        assert "the target is full" in refused(server, "run", "db")
         backup(server, "restore", "db", "--name", "copy")
         assert read_file(server, "copy/data") == data
 

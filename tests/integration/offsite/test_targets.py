@@ -1,6 +1,7 @@
 """Each kind of backup target, added with the command line and served by a real server."""
 
 import json
+import re
 import tempfile
 import time
 from collections.abc import Iterator
@@ -147,6 +148,32 @@ def test_target_keeps_backups_and_shows_no_secret(
         assert api.get(f"{TARGETS}/vault")["damage"] == ""
         assert_no_secret(cluster, server, arguments, json.dumps(monitor.messages()), *errors)
         backup(api, "run", "db")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.ci_cases("installed-sftp")
+def test_full_server_is_reported_as_full(kind: str, api: Daemon, remote: Host, key_file: Path, tmp_path: Path) -> None:
+    disk = tmp_path / "disk"
+    disk.mkdir()
+    run("mount", "-t", "tmpfs", "-o", "size=1500k", "tmpfs", str(disk))
+    try:
+        with SERVERS[kind](disk, remote) as server:
+            add(api, server, key_file)
+            api.patch("/1.0/instances/db", {"config": {"backups.schedule": "0 0 29 2 *"}})
+            push_random(api, "db/data")
+            backup(api, "run", "db")
+            push_random(api, "db/data")
+            error = refused(api, "run", "db")
+            assert re.search("the target is (probably )?full", error), error
+            within(
+                30,
+                "the status says so",
+                lambda: re.search(b"the target is (probably )?full", api.command("status", check=False).stdout),
+            )
+            run("mount", "-o", "remount,size=10m", str(disk))
+            backup(api, "run", "db")
+    finally:
+        run("umount", "--lazy", str(disk))
 
 
 @pytest.mark.release
