@@ -1,5 +1,6 @@
 """The `lxd-node init` command, which sets up a new server interactively, with defaults, or from a preseed."""
 
+import shutil
 import sys
 from dataclasses import dataclass, replace
 from typing import Any
@@ -163,10 +164,11 @@ def init(
         document = _recommended(client, _with_recommended_driver(options, drivers), member)
     else:
         document = _defaults(client, options) if auto or minimal else init_questions.ask(client)
+    free = shutil.disk_usage(client.socket.parent).free
     with progress("setting up"):
         preseed.apply(client, document)
     if recommended:
-        click.echo(_summary(document))
+        click.echo(_summary(document, free))
     # For a script, --auto is as silent as LXD's.
     if not from_yaml and (not (auto or minimal) or sys.stderr.isatty()):
         for note in limitations(document, drivers):
@@ -234,12 +236,20 @@ def _recommended(client: Client, options: _AutoOptions, member: str | None) -> p
     return document
 
 
-def _summary(document: preseed.Preseed) -> str:
-    """Describe what the preseed of --recommended has set up, since the user has seen no questions."""
+def _summary(document: preseed.Preseed, free: int) -> str:
+    """Describe what the preseed of --recommended has set up, since the user has seen no questions.
+
+    Args:
+        free: The bytes that were free in the state directory before the setup.
+    """
     [pool] = document["storage_pools"]
     place = pool["config"].get("source") or f"a preallocated file of {pool['config']['size']}"
-    lines = [
-        f'Storage: the {pool["driver"]} pool "{pool["name"]}", in {place}',
+    lines = [f'Storage: the {pool["driver"]} pool "{pool["name"]}", in {place}']
+    if "size" in pool["config"]:
+        target = f" --target {document['cluster']['server_name']}" if "cluster" in document else ""
+        command = f"lxc storage set {pool['name']} size=SIZE{target}"
+        lines.append(f"         The disk had {free >> 30}GiB free. To grow the pool, run: {command}")
+    lines += [
         f'Network: the overlay "{OVERLAY}". Reach its instances through a proxy device or an external address',
         f"Trash:   deleted instances and volumes are kept for {TRASH_DAYS} days",
     ]

@@ -13,13 +13,21 @@ from lxdnode.node.cli.output import escape_unprintable
 
 _FILE = "file"
 _MIN_GIB = 5
-_MAX_GIB = 30
+_HOST_GIB = 20
+"""Space that the pool leaves to the host if it can, for images, logs, exports and the database."""
 
 
 def suggested_size(directory: Path) -> str:
-    """Return the size for a loop file in a state directory: a fifth of the free space, from 5 to 30 GiB."""
-    free_gib = shutil.disk_usage(directory).free >> 30
-    return f"{min(max(free_gib // 5, _MIN_GIB), _MAX_GIB)}GiB"
+    """Return the default size, such as `80GiB`, for a loop file in a state directory."""
+    return f"{size_for(shutil.disk_usage(directory).free >> 30)}GiB"
+
+
+def size_for(free_gib: int) -> int:
+    """Return the default GiB of a loop file on a file system with this much free space: half of it, and at least 5.
+
+    A pool can grow later, but cannot shrink. So the other half stays with the host, and on a small disk more than that.
+    """
+    return max(min(free_gib // 2, free_gib - _HOST_GIB), _MIN_GIB)
 
 
 def _free_disks(client: Client) -> list[Mapping[str, Any]]:

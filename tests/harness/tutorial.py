@@ -32,7 +32,7 @@ SMALL_POOLS = {
     "init --recommended": "init --recommended --storage-create-loop=3",
     "cluster join": "cluster join --pool default:size=3GiB",
 }
-"""Replacements that keep three servers on one disk from preallocating half of it."""
+"""Replacements that keep three servers on one disk from preallocating most of it."""
 _STEP = re.compile(
     r"```sh\n# On (?P<place>.+)\n(?P<script>(?s:.*?))```\n(?:\n```text\n(?P<output>(?s:.*?))```)?"
     r"|\*\*Switch (?P<server>\w+) (?P<power>on|off)\*\*"

@@ -6,6 +6,7 @@ import pytest
 
 from lxdnode.node.cli import protection
 from lxdnode.node.cli.init import limitations
+from lxdnode.node.cli.pool_source import size_for
 from lxdnode.node.cli.protect import costs, group_of
 from tests.harness.storage_drivers import DRIVERS
 
@@ -67,3 +68,8 @@ def test_forward_keeps_the_ip_version(listen: str, target: str) -> None:
 def test_only_a_replica_costs_space_and_writes() -> None:
     assert len(costs([{"standby": "", "replica_interval": None}], "30")) == 1
     assert "every 12 seconds" in costs([{"standby": "beta", "replica_interval": 12}], "30")[-1]
+
+
+@pytest.mark.parametrize(("free", "size"), [(8, 5), (25, 5), (30, 10), (40, 20), (200, 100), (4000, 2000)])
+def test_default_pool_grows_with_the_free_space_and_leaves_room_for_the_host(free: int, size: int) -> None:
+    assert size_for(free) == size
