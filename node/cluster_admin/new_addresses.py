@@ -20,6 +20,8 @@ from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)
 
+_OBSERVE_INTERVAL = 2.0
+
 
 class NewAddresses(msgspec.Struct, frozen=True):
     """The result of `set_addresses`.
@@ -61,7 +63,6 @@ async def set_addresses(node: Node, endpoints: Endpoints, given: Mapping[str, st
                 unbound = await endpoints.listen_where_possible()
     logger.info("members were given new addresses", addresses=addresses)
     endpoints.overrides_changed.set()
-    node.diagnostics_due.set()
     notes = [
         f'{name} cannot listen on {address}. Once the cluster has a quorum, change that address with "lxc config set"'
         for address in unbound
@@ -91,10 +92,13 @@ async def _unfit_external_addresses(node: Node, addresses: Mapping[str, str]) ->
     return await trio.to_thread.run_sync(describe)
 
 
-async def record_own_address(node: Node) -> None:
+async def record_own_address(node: Node) -> float | None:
     """Write this member's new address to the database, and forget the overrides that the database has replaced.
 
     Each member records only its own address, so a mistake in the list on one member does not spread.
+
+    Returns:
+        The seconds until the next run while there are overrides, because no event says that a member responds again.
 
     Raises:
         Unavailable: There is no quorum yet.
@@ -116,3 +120,6 @@ async def record_own_address(node: Node) -> None:
         members = member_db.members(node.store.view())
         if await overrides.replace(members, {member.number: overrides.address_of(member) for member in members}):
             node.diagnostics_due.set()
+    waiting = {member.number for member in members if overrides.is_overridden(member)}
+    overrides.observe(waiting & node.members.reachable() if node.members.has_quorum() else (), trio.current_time())
+    return _OBSERVE_INTERVAL if waiting else None

@@ -2,6 +2,8 @@
 
 from collections.abc import Iterator, Sequence
 
+import trio
+
 from lxdnode.node.cluster_admin.health import skewed_clocks
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
@@ -92,7 +94,7 @@ def _check_addresses(node: Node, view: View) -> Iterator[Finding]:
                     "lxd-node cluster set-addresses MEMBER=ADDRESS..."
                 )
                 yield Finding(FindingType.MEMBER_ADDRESS, "high", message, remedy, name, url)
-        elif address != member.address and node.members.has_quorum() and member.number in node.members.reachable():
+        elif overrides.is_contradicted(member, trio.current_time()):
             message = f"This member connects to {name} at {address}, but {name} has the address {member.address}"
             remedy = f'Run "lxd-node cluster set-addresses" with the correct addresses, here and on {name}'
             yield Finding(FindingType.MEMBER_ADDRESS, "moderate", message, remedy, name, url)

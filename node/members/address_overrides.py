@@ -5,7 +5,7 @@ listens or dials, until the database has a newer address for the member in quest
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from ipaddress import ip_address
 
 import msgspec
@@ -15,6 +15,8 @@ from lxdnode.node.machinery.local_state import LocalState, StateKind
 from lxdnode.node.records.members import Member
 from lxdnode.node.settings.keys import ADDRESS, ADDRESS_KEYS, CLUSTER_ADDRESS, with_port
 
+_TIME_TO_RECORD = 10.0
+"""Seconds within which a member records its new address, once it is in touch with a quorum."""
 _HOST_NAME = re.compile(r"([\w-]{1,63}\.)*(?!\d+\.?$)[\w-]{1,63}\.?", re.ASCII)
 """The last label must not be a number, so that a mistyped IP address does not pass for a name."""
 
@@ -42,6 +44,7 @@ class AddressOverrides:
     def __init__(self, local_state: LocalState) -> None:
         self._local_state = local_state
         self._saved = local_state.get(_KIND, _NAME) or _Saved()
+        self._seen_since: dict[int, float] = {}
 
     def address_of(self, member: Member) -> str:
         """Return the host:port of a member: its override if that still holds, or else the one in its record."""
@@ -53,6 +56,14 @@ class AddressOverrides:
     def is_overridden(self, member: Member) -> bool:
         """Return whether this host expects a member at another address than the one in its record."""
         return self.address_of(member) != member.address
+
+    def observe(self, numbers: Collection[int], now: float) -> None:
+        """Note the IDs of the overridden members that could record their address at this time, in seconds."""
+        self._seen_since = {number: self._seen_since.get(number, now) for number in numbers}
+
+    def is_contradicted(self, member: Member, now: float) -> bool:
+        """Return whether a member has had enough time to record the address of its override, and has not done so."""
+        return self.is_overridden(member) and now - self._seen_since.get(member.number, now) >= _TIME_TO_RECORD
 
     async def replace(self, members: Sequence[Member], addresses: Mapping[int, str]) -> bool:
         """Save the host:port of each member, by ID, where it differs from the record. Return whether that is a change.

@@ -6,7 +6,14 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import ApiError, Cluster, Daemon, short_name, within
-from tests.harness.failover import PATIENT, failover_cluster, shorten_lease, wait_protected, wait_running
+from tests.harness.failover import (
+    PATIENT,
+    failover_cluster,
+    shorten_lease,
+    wait_for_voters,
+    wait_protected,
+    wait_running,
+)
 from tests.harness.namespaces import run
 from tests.harness.overlay_guests import booted, expect_exchange, launch
 from tests.harness.servers import PREFIX, host_of
@@ -109,7 +116,7 @@ def test_cluster_resumes_after_all_addresses_have_changed(cluster: Cluster) -> N
     wait_protected(late, "moved-db", 90)
     expect_exchange(booted(late, "moved-client"), booted(late, "moved-db"))
     assert [(member.directory / "server.crt").read_text() for member in cluster.members] == fingerprints
-    assert all(one["database"] for one in late.get("/1.0/cluster/members?recursion=1"))
+    wait_for_voters(cluster)
     assert "set-addresses" not in status(first) and "cannot listen" not in status(first)
 
 

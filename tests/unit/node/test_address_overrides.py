@@ -100,3 +100,18 @@ async def test_override_holds_until_the_database_has_a_newer_address(
     member = Member(number=2, address="old:1", address_changes=2, fingerprint="key")
     await AddressOverrides(LocalState(tmp_path)).replace([member], {2: "new:1"})
     assert AddressOverrides(LocalState(tmp_path)).address_of(replace(member, **record)) == expected
+
+
+async def test_member_gets_time_to_record_its_address(tmp_path: Path) -> None:
+    member = Member(number=2, address="old:1", fingerprint="key")
+    overrides = AddressOverrides(LocalState(tmp_path))
+    await overrides.replace([member], {2: "new:1"})
+    for now, responding, expected in [
+        (0, [], False),
+        (60, [2], False),
+        (69, [2], False),
+        (70, [2], True),
+        (71, [], False),
+    ]:
+        overrides.observe(responding, now)
+        assert overrides.is_contradicted(member, now) == expected, now
