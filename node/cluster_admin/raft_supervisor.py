@@ -6,6 +6,7 @@ Background tasks that depend on the Raft node run exactly as long as it does.
 import shutil
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -132,7 +133,9 @@ class RaftSupervisor:
     ) -> RaftSession:
         """Start a Raft node that fetches this member's lost Raft log from the other members."""
         shutil.rmtree(self._other, ignore_errors=True)
-        return await self._started(RaftNode.rejoin(self._other, identity, others, term=term, index=index, dial=dial))
+        return await self._started_with(
+            dial, partial(RaftNode.rejoin, self._other, identity, others, term=term, index=index)
+        )
 
     async def replace_lost(self, session: RaftSession, kept: str) -> None:
         """Replace a database that could not be opened with the resynchronized database of `session`.
@@ -147,7 +150,9 @@ class RaftSupervisor:
     async def start_join(self, cluster: str, epoch: int, member: int, dial: Dial) -> RaftSession:
         """Start a second Raft node that receives the Raft log of the cluster that this server is joining."""
         shutil.rmtree(self._other, ignore_errors=True)
-        return await self._started(RaftNode.join(self._other, cluster=cluster, epoch=epoch, member=member, dial=dial))
+        return await self._started_with(
+            dial, partial(RaftNode.join, self._other, cluster=cluster, epoch=epoch, member=member)
+        )
 
     async def start_standalone(self, own: KeyPair, addresses: Mapping[str, str]) -> RaftSession:
         """Start a second Raft node on a new single-member database with the given address settings."""
@@ -227,6 +232,19 @@ class RaftSupervisor:
         return RaftNode.create(
             directory, cluster=new_cluster_id(), member=FIRST_MEMBER_ID, initial=initial, dial=self._dial
         )
+
+    async def _started_with(self, first_dial: Dial, make: Callable[..., RaftNode]) -> RaftSession:
+        """Start the Raft node that `make(dial=...)` returns. It uses `first_dial` until it becomes the current node.
+
+        The node runs until the daemon stops, and only the daemon's own way to dial knows of overridden addresses.
+        """
+
+        async def dial(number: int) -> trio.abc.Stream:
+            is_current = hasattr(self, "current") and self.current.log is log  # A resynchronization has none yet.
+            return await (self._dial if is_current else first_dial)(number)
+
+        log: RaftNode = make(dial=dial)
+        return await self._started(log)
 
     async def _started(self, log: RaftNode) -> RaftSession:
         log.report(local_report())

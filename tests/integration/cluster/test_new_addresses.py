@@ -120,12 +120,15 @@ def test_cluster_resumes_after_all_addresses_have_changed(cluster: Cluster) -> N
     assert "set-addresses" not in status(first) and "cannot listen" not in status(first)
 
 
-@pytest.mark.release
 def test_members_swap_addresses_and_one_then_moves_by_itself(cluster: Cluster) -> None:
     original = {member.name: host_of(member).address for member in cluster.members}
     rotated = {"m1": original["m2"], "m2": original["m3"], "m3": original["m1"]}
     move_hosts(cluster, rotated)
-    for member in cluster.members * 2:
+    wait_without_quorum(cluster)
+    for member in cluster.members[1:]:  # These two still run the Raft nodes with which they have joined.
+        set_addresses(member, rotated)
+    wait_writable(cluster[2])
+    for member in cluster.members:
         set_addresses(member, rotated)
     wait_settled(cluster, rotated)
 
