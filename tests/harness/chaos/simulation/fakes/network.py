@@ -14,6 +14,7 @@ from lxdnode.api.server import listener, sendfile, tls_listener
 from lxdnode.node.auth.identity import Peer
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.members import peers
+from lxdnode.node.server import tls_endpoints
 from lxdnode.node.tls.keypair import KeyPair
 from tests.harness.chaos.simulation import breakpoints
 from tests.harness.chaos.simulation.event_loop import product_callers
@@ -273,5 +274,6 @@ def install(patches: Patches) -> None:
     patches.replace(listener.serve_unix, _serve_unix)
     patches.replace(tls_listener.TlsListener, _TlsListener)
     patches.replace(peers.dial, _dial)
+    patches.replace(tls_endpoints.is_missing_on_host, returning(False))
     patches.replace(member_connections._is_closed, lambda stream: stream.is_readable)
     patches.replace(sendfile.sendfile, _sendfile)
