@@ -96,7 +96,10 @@ class Replicas(ABC):
         return 0
 
     async def make_way(self) -> None:  # noqa: B027  # btrfs keeps its own reserve for snapshots.
-        """In a full pool, release the space that has been held back for the `promote` of a few volumes."""
+        """In a full pool, release some of the space that is held back for the `capture` or `promote` of a few volumes.
+
+        That space lasts for only a few calls, so call this only if an instance has to leave the pool or start there.
+        """
 
     @abstractmethod
     async def mark_received(self, set_name: str, name: str) -> None:

@@ -41,12 +41,20 @@ from lxdnode.node.members.db import name_of
 from lxdnode.node.operations import turns
 from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.projects.keys import REPLICA_SIZE_RATIO
-from lxdnode.node.records.failover import REPLICAS, Copy, Replica, VolumeRef, has_diverged, replicas_of
+from lxdnode.node.records.failover import (
+    REPLICAS,
+    Copy,
+    Replica,
+    VolumeRef,
+    has_diverged,
+    pending_handover,
+    replicas_of,
+)
 from lxdnode.node.records.instances import INSTANCES, Expanded, check_created, expand
 from lxdnode.node.state import Node
 from lxdnode.node.storage import deletions
 from lxdnode.node.storage.manager import Storage
-from lxdnode.node.storage.retirement import original_of
+from lxdnode.node.storage.retirement import original_of, volume_ref
 from lxdnode.node.store.tables import View
 
 logger = structlog.get_logger(__name__)
@@ -500,6 +508,7 @@ class Replication:
         """
         parents = dict[str, str]()
         copies = dict[str, list[Copy]]()
+        await self._make_way(transfer, previous)
         for id, replica in previous.items():
             copies[id], own_parents = await self._plan_copies(id, replica)
             parents |= dict.fromkeys(own_parents, "") if id in in_full else own_parents
@@ -524,6 +533,15 @@ class Replication:
             pool = replicas_in(self._storage, own[-1].volume.pool)
             max_sizes[id] = await max_size(self._node.store.view(), id, pool, SENT + id, own[-1].name)
         return ReplicaRequest(transfer, replicas, parents, max_sizes)
+
+    async def _make_way(self, transfer: Transfer, previous: Mapping[str, Replica]) -> None:
+        """Let a capture succeed in a full pool, if a group is leaving this member or needs a replica to do so."""
+        node = self._node
+        view = node.store.view()
+        is_leaving = transfer.move or node.shutdown.is_set() or pending_handover(view, transfer.instances[0])
+        if is_leaving or not all(replica.copies and not replica.is_outdated for replica in previous.values()):
+            for pool in {volume_ref(view, id).pool for id in previous}:
+                await replicas_in(self._storage, pool).make_way()
 
     async def _plan_copies(self, id: str, previous: Replica) -> tuple[list[Copy], dict[str, str]]:
         """Return the copies of a volume's next replica, and the `parents` of the request for it."""

@@ -10,7 +10,6 @@ import subprocess
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
-from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -69,7 +68,7 @@ class ZfsReplicas(Replicas):
     async def capture(self, set_name: str, name: str, volume: Volume) -> None:
         snapshot = self._captured(set_name, name, volume)
         await self._pool.flush_mapped_files(volume)
-        await ballast.borrowing(self._datasets.base, partial(zfs, "snapshot", *MARKED, snapshot))
+        await zfs("snapshot", *MARKED, snapshot)
         self._known[set_name, name] = snapshot
 
     def _captured(self, set_name: str, name: str, volume: Volume) -> str:
@@ -144,8 +143,7 @@ class ZfsReplicas(Replicas):
         return (await quotas.read(await self._snapshot(set_name, name))).image
 
     async def make_way(self) -> None:
-        if (await self._pool.space()).is_full:
-            await ballast.release(self._datasets.base)
+        await ballast.release_portion(self._datasets.base)
 
     async def mark_received(self, set_name: str, name: str) -> None:
         if (set_name, name) not in await self._received():  # This clone inherits the snapshot from a deleted volume.

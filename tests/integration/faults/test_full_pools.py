@@ -2,7 +2,9 @@
 
 import os
 import subprocess
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -89,19 +91,28 @@ def filler_of(member: Daemon) -> Path:
 
 
 @contextmanager
-def filled(*members: Daemon, leaving: int = 0) -> Iterator[None]:
-    """Fill the pools of some members during the block, completely or up to `leaving` free bytes."""
-    try:
-        for member in members:
-            file = filler_of(member) / "file"
-            count = [f"count={(free_space(member) - leaving) // MIB}"] if leaving else []
-            for size in ("1M",) if leaving else ("1M", "4K"):
-                options = (f"of={file}", f"bs={size}", "oflag=append", "conv=notrunc,fsync", *count)
-                subprocess.run(["dd", "if=/dev/urandom", *options], capture_output=True, check=False)
-        yield
-    finally:
-        for member in members:
-            (filler_of(member) / "file").unlink(missing_ok=True)
+def filled(member: Daemon, leaving: int = 0) -> Iterator[None]:
+    """Fill a member's pool up to `leaving` free bytes during the block, or else keep it completely full."""
+    file = filler_of(member) / "file"
+    done = threading.Event()
+
+    def append(*options: str) -> None:
+        argv = ["dd", "if=/dev/urandom", f"of={file}", "oflag=append", "conv=notrunc,fsync", *options]
+        subprocess.run(argv, capture_output=True, check=False)
+
+    def take_what_is_freed() -> None:
+        while not leaving and not done.wait(2):
+            append("bs=4K")
+
+    append("bs=1M", *([f"count={(free_space(member) - leaving) // MIB}"] if leaving else []))
+    with ThreadPoolExecutor() as threads:
+        threads.submit(take_what_is_freed)
+        try:
+            yield
+        finally:
+            done.set()
+            threads.shutdown()
+            file.unlink()
 
 
 def wait_for_status(api: Daemon, text: str = "", **wanted: object) -> dict[str, Any]:
