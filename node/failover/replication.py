@@ -530,8 +530,8 @@ class Replication:
         replicas = {id: Replica(tuple(own), taken_at) for id, own in copies.items()}
         max_sizes = {}
         for id, own in copies.items():
-            pool = replicas_in(self._storage, own[-1].volume.pool)
-            max_sizes[id] = await max_size(self._node.store.view(), id, pool, SENT + id, own[-1].name)
+            stored = replicas_in(self._storage, own[-1].volume.pool)
+            max_sizes[id] = await max_size(self._node.store.view(), id, stored, SENT + id, own[-1].name)
         return ReplicaRequest(transfer, replicas, parents, max_sizes)
 
     async def _make_way(self, transfer: Transfer, previous: Mapping[str, Replica]) -> None:
