@@ -391,6 +391,7 @@ class DivergedData:
         """Return whether the replica had everything that is in the volumes. In doubt, it had not."""
         if not divergence.states.keys() <= {volume.id for volume in volumes}:
             return False
+        is_final = divergence.transfer == "replicated"
         try:
             for volume in volumes:
                 driver = self._storage.driver(volume.pool)
@@ -401,7 +402,7 @@ class DivergedData:
                 if not await driver.has_volume(volume.on_host):
                     if divergence.states:  # It has been lost, with whatever was written to it.
                         return False
-                elif not await self._replication.is_unchanged(volume, divergence.copies[volume.id]):
+                elif not await self._replication.is_unchanged(volume, divergence.copies[volume.id], is_final=is_final):
                     return False
         except (DriverError, OSError) as error:
             logger.info("cannot compare with the replica", instance=divergence.name, error=error_message(error))

@@ -655,11 +655,16 @@ class Replication:
                 kept += replica.copies
         return [copy for copy in kept if not copy.volume.kind.is_snapshot]
 
-    async def is_unchanged(self, volume: VolumeRef, name: str) -> bool:
-        """Return whether a volume has the same files as its parent copy `name`."""
+    async def is_unchanged(self, volume: VolumeRef, name: str, *, is_final: bool) -> bool:
+        """Return whether a volume has the same files as its parent copy `name`.
+
+        Args:
+            is_final: The copy was captured after its instance had stopped. The pool's own record of changes is then
+                trusted, which spares reading all the data twice while the instance waits for its protection.
+        """
         driver = self._storage.driver(volume.pool)
-        # After a handover this spares reading all the data twice, while the instance waits for its protection.
-        if await replicas_in(self._storage, volume.pool).unchanged([Captured(SENT + volume.id, name, volume.on_host)]):
+        captured = Captured(SENT + volume.id, name, volume.on_host)
+        if is_final and await replicas_in(self._storage, volume.pool).unchanged([captured]):
             return True
         ignored = (BACKUP_YAML,) if volume.kind is Kind.CONTAINER else ()
         async with (

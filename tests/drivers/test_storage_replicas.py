@@ -333,14 +333,33 @@ async def test_every_write_is_a_change(pools: list[Driver]) -> None:
             parent = name
 
 
+@pytest.mark.parametrize("pools", ["btrfs"], indirect=True)
+async def test_synced_write_is_a_change_after_a_power_cut(pools: list[Driver], tmp_path: Path) -> None:
+    """Such a write is only in the log of btrfs, whose replay leaves no mark of a change."""
+    here = pools[0]
+    (await here.create_volume(C1) / "rows").write_bytes(bytes(mmap.PAGESIZE))
+    await replicate(pools, C1, "a", "")
+    assert await is_unchanged(here, "a")
+    overwrite(here.path(C1) / "rows", sync=os.fsync)
+    written = (here.path(C1) / "rows").read_bytes()
+    await run("cp", "--sparse=always", here.config["source"], tmp_path / "at-the-cut")
+    await here.unmount()
+    await run("mv", tmp_path / "at-the-cut", here.config["source"])
+
+    await here.mount()
+
+    assert (here.path(C1) / "rows").read_bytes() == written
+    assert not await is_unchanged(here, "a")
+
+
 async def test_only_changes_of_the_volume_itself_count(pools: list[Driver]) -> None:
     here = pools[0]
     path = await here.create_volume(C1)
     (path / "note").write_text("old")
     await here.copy_volume(C1, SNAPSHOT)
     (path / "note").write_text("new")
-    await replicate(pools, C1, "a", "")
     await here.copy_volume(C1, C2)
+    await replicate(pools, C1, "a", "")
     (here.path(C2) / "note").write_text("other")
     assert await is_unchanged(here, "a")
     assert not await is_unchanged(here, "missing")

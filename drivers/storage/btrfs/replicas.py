@@ -61,15 +61,15 @@ class BtrfsReplicas(Replicas):
         volume = self._pool.path(copy.volume)
         top = self._area(copy.set_name).path / copy.name / _TOP
         try:
-            if not _has_all_changes(subvolumes.identify(top), subvolumes.identify(volume)):
-                return False
+            with open_directory(volume) as directory:
+                if not _has_all_changes(top, directory):
+                    return False
             nested = nesting.find(volume)
             if nested.keys() != set(_read_layout(top.parent)):
                 return False
             for inner, number in nested.items():
-                part = subvolumes.identify(staging.extracted_path(top, inner))
                 with open_directory(volume) as directory, subvolumes.open_by_id(directory, number) as source:
-                    if not _has_all_changes(part, subvolumes.identify_open(source)):
+                    if not _has_all_changes(staging.extracted_path(top, inner), source):
                         return False
         except (DriverError, OSError):  # A replication replaces the copy, or reports the error.
             return False
@@ -146,8 +146,15 @@ class BtrfsReplicas(Replicas):
             await self._pool.delete_volume(area.volume())
 
 
-def _has_all_changes(copy: subvolumes.Identity, source: subvolumes.Identity) -> bool:
-    return copy.parent == source.uuid and source.changed <= copy.created
+def _has_all_changes(path: Path, source: int) -> bool:
+    """Return whether the subvolume at a path is a snapshot of the open subvolume `source`, with all of its writes.
+
+    After a power cut, btrfs replays the synced writes from its log without noting a change. So any later write to the
+    source's tree counts, although a mere snapshot of the source is such a write too.
+    """
+    copy = subvolumes.identify(path)
+    original = subvolumes.identify_open(source)
+    return copy.parent == original.uuid and max(original.changed, subvolumes.last_commit(source)) <= copy.created
 
 
 async def _complete(copy: Path, nested: Sequence[NestedSubvolume]) -> None:
