@@ -1,6 +1,7 @@
 """The exceptions of the driver layer, and user-facing formatting of OS errors."""
 
 import errno
+import os
 import re
 
 _ADVICE = {
@@ -41,3 +42,9 @@ def with_remedy(message: str, remedy: str) -> str:
 def split_remedy(text: str) -> tuple[str, str]:
     """Return a text without the remedies of `with_remedy`, and those remedies, which may be ""."""
     return _REMEDY.sub("", text), ". ".join(dict.fromkeys(_REMEDY.findall(text)))
+
+
+def is_lack_of_space(error: Exception) -> bool:
+    """Return whether an error says that a pool or a quota is full. Programs say that only in their output."""
+    phrases = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT), "out of space", "space quota exceeded")
+    return any(phrase in str(error) for phrase in phrases)

@@ -22,6 +22,7 @@ import msgspec
 import structlog
 
 from lxdnode.drivers.config import is_true
+from lxdnode.drivers.errors import DriverError, is_lack_of_space
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import fsutil, native_copy
@@ -92,6 +93,13 @@ class RefreshSource(FilesSource, Protocol):
         """Yield the list of the streams that `request` has announced, and the function that fetches each of them."""
 
 
+class _StreamsRejected(NodeError):
+    """The streams of a refresh could not be applied. The previous copy is unchanged.
+
+    A stream can be valid only on its sender, such as a clone between two files of which one has `chattr +C` here.
+    """
+
+
 class Refreshes:
     """Refreshes this member's instances. Methods raise NodeError, or DriverError if a host operation fails."""
 
@@ -101,6 +109,8 @@ class Refreshes:
         self._storage = storage
         self._instances = instances
         self.cleanup = Task("refresh-cleanup", self._delete_replaced_files, after=node.ready)
+        self._rejected_bases = set[tuple[str, str]]()
+        """(instance ID, snapshot ID) for the snapshots from which streams have failed. rsync is used instead."""
 
     def check_stopped(self, id: str, action: str = "refresh") -> None:
         """Raise Invalid if the instance to refresh or rebuild is running."""
@@ -142,7 +152,11 @@ class Refreshes:
                 storage=self._storage,
                 project=expand(view, id).project,
             )
-            await self.refresh(id, source, snapshots, requestor, exclude_older=exclude_older)
+            refresh = partial(self.refresh, id, source, snapshots, requestor, exclude_older=exclude_older)
+            try:
+                await refresh()
+            except _StreamsRejected:
+                await refresh()
 
     async def refresh(
         self,
@@ -175,12 +189,21 @@ class Refreshes:
             ids = await source.snapshot_ids(instance.pool)
             names = [snapshot.name for snapshot in existing.values()] if ids else []
             own_ids = await self._storage.streams.snapshot_ids(instance.pool, instance.qualified_name, names)
-            if base := newest_common_snapshot(ids, own_ids):
+            usable = {name: own for name, own in own_ids.items() if (id, own) not in self._rejected_bases}
+            if base := newest_common_snapshot(ids, usable):
                 receive = partial(self._receive_streams, id, instance, intent, source, gained, requestor, ids, *base)
             else:
                 receive = partial(self._receive, id, instance, intent, source, gained, requestor)
             await source.request(intent.gained.values(), base[0] if base else "")
-            await self._replace_files(id, intent, receive, requestor)
+            try:
+                await self._prepare(id, intent, receive)
+            except DriverError as error:
+                if not base or is_lack_of_space(error):
+                    raise
+                self._rejected_bases.update((id, own) for own in own_ids.values())
+                raise _StreamsRejected(f"{error}. Refresh again, which then compares the files instead") from error
+            await self.decide(id)
+            await self.finish(id, requestor)
 
     async def stage(self, id: str, stage: str, source: FilesSource, requestor: str, trigger: str) -> Volume:
         """Receive an instance's new files, as a step of a saga that holds its lock. `finish` must follow.

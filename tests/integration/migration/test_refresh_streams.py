@@ -13,6 +13,7 @@ from lxdnode.drivers.linux.inode_flags import is_no_cow
 from tests.harness import failover
 from tests.harness.copy_site import Site, running_site
 from tests.harness.daemons import Cluster, Daemon, within
+from tests.harness.namespaces import run
 from tests.harness.programs import patched_daemon
 from tests.harness.programs.refreshes import watch_refreshes
 from tests.harness.random_files import MIB, Contents, contents, write_at
@@ -118,6 +119,30 @@ def test_copy_equals_its_source_whatever_has_happened_to_either(pair: Pair) -> N
     source.lxc("delete", "web/s1")
     pair.note(b"ein", "s1")
     assert pair.refresh() == "rsync"
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("way", ["pool", "member"])
+def test_rejected_streams_are_replaced_by_rsync(pair: Pair) -> None:
+    """btrfs cannot clone between two files of which only one has `chattr +C`, and streams lose that flag."""
+    if pair.site.driver != "btrfs":
+        pytest.skip("not applicable: only btrfs has the flag")
+    pair.source.lxc("delete", "copy")
+    journal = pair.source.mounted / "storage-pools/main/containers/web/rootfs/root/journal"
+    journal.touch()
+    run("chattr", "+C", str(journal))
+    journal.write_bytes(os.urandom(MIB))
+    pair.source.lxc("snapshot", "web", "s1")
+    pair.refresh()
+    files = pair.pool / "containers/copy/rootfs/root"
+    run("cp", "--reflink=always", str(files / "journal"), str(files / "saved"))
+    back = ("copy", "--refresh", "copy", "web", "--target", "m1", "--storage", "main")
+
+    if pair.way == "member":  # Another server cannot be asked again within one refresh.
+        assert b"Refresh again" in pair.source.lxc(*back, check=False).stderr
+    pair.source.lxc(*back)
+
+    assert journal.with_name("saved").read_bytes() == journal.read_bytes()
 
 
 @pytest.mark.release
