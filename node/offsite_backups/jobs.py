@@ -166,7 +166,7 @@ class Jobs:
                 if target is not None:
                     return target
                 progress("Waiting for other work on the target")
-                with interruptible(), trio.move_on_after(_LIVENESS_INTERVAL):
+                with interruptible(), turns.waiting_for_others(), trio.move_on_after(_LIVENESS_INTERVAL):
                     async for _ in changes:
                         break
 

@@ -71,11 +71,17 @@ def backup_limits(concurrency: int) -> Limits:
 
 @dataclass(eq=False)
 class Turn:
-    """One piece of work in a queue. `pauses` counts its tasks that are waiting for something that a tenant controls."""
+    """One piece of work in a queue.
+
+    Attributes:
+        pauses: The number of its tasks that are waiting for something that a tenant controls.
+        waits: The number of its tasks that are waiting for that, or for other work.
+    """
 
     project: str
     is_tenant: bool
     pauses: int = 0
+    waits: int = 0
     lane: int = 0
     granted: trio.Event = field(default_factory=trio.Event)
 
@@ -159,11 +165,13 @@ class Queue:
     @contextmanager
     def _paused(self, turn: Turn) -> Iterator[None]:
         turn.pauses += 1
+        turn.waits += 1
         self._grant()
         try:
             yield
         finally:
             turn.pauses -= 1
+            turn.waits -= 1
 
     def _grant(self) -> None:
         while turn := self._next():
@@ -215,7 +223,10 @@ async def restartable(work: Callable[[], Awaitable[T]], on_wait: Callable[[], No
 async def _change_lanes(queue: Queue, turn: Turn, step: Cancellation) -> None:
     """Move a turn on whenever it outlasts its lane, and postpone its work if it has to wait. This never returns."""
     for seconds in queue.limits.lanes[turn.lane :]:
-        await trio.sleep(seconds)
+        worked = 0
+        while worked < seconds:  # A short piece of work stays short, however long it waits for a lock.
+            await trio.sleep(1)
+            worked += not turn.waits
         if not step.allowed:  # The work is being committed.
             break
         queue.change_lane(turn)
@@ -223,6 +234,18 @@ async def _change_lanes(queue: Queue, turn: Turn, step: Cancellation) -> None:
             step.postpone()
             break
     await trio.sleep_forever()
+
+
+@contextmanager
+def waiting_for_others() -> Iterator[None]:
+    """Keep the block's time from counting towards the lane of the current task's turn, if it has one."""
+    held = _held.get(None)
+    turn = held[1] if held else Turn("", is_tenant=False)
+    turn.waits += 1
+    try:
+        yield
+    finally:
+        turn.waits -= 1
 
 
 class Turns:

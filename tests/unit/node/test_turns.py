@@ -112,6 +112,26 @@ async def test_short_work_does_not_wait_for_long_work(autojump_clock: MockClock)
     assert ends == {"short": 21, "first": 1000, "second": 2000}
 
 
+async def test_wait_for_a_lock_does_not_make_work_long(autojump_clock: MockClock) -> None:
+    queue = Queue(Limits(per_project=1, shared=1, lanes=(5,)))
+    queue.change_lane(queue.join("green"))  # It never ends.
+    locks = Locks()
+
+    async def work() -> None:
+        with interruptible():
+            async with locks.hold_together(["c1"], [], Action.SCHEDULED):
+                await trio.sleep(2)
+
+    async def replicate() -> None:
+        async with queue.turn("blue"):
+            await restartable(work)
+
+    with trio.fail_after(80):
+        async with trio.open_nursery() as nursery, locks.hold("c1", Action.UPDATE_IMAGE):
+            nursery.start_soon(replicate)
+            await trio.sleep(70)
+
+
 @pytest.fixture
 def operations(nursery: trio.Nursery) -> Operations:
     return Operations(nursery, 1, 1, lambda _operation: None, Mock())
