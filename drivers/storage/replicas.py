@@ -89,7 +89,7 @@ class Replicas(ABC):
 
     @abstractmethod
     async def size(self, set_name: str, name: str) -> int:
-        """Return the bytes that the files of a received copy take, including those that it shares with other copies."""
+        """Return the bytes that the files of a copy take, including those that it shares with other copies."""
 
     async def uncharged_size(self, set_name: str, name: str) -> int:
         """Return the bytes of a copy's files that do not count towards the quota of its volume."""

@@ -33,9 +33,14 @@ class Space(msgspec.Struct, frozen=True, array_like=True):
         return self.free - self.reserve
 
     @property
+    def minimum(self) -> int:
+        """The free bytes at which writes fail, or are about to. They are a small part of the reserve."""
+        return min(max(self.reserve // 10, _SMALLEST_USEFUL), self.reserve)
+
+    @property
     def is_full(self) -> bool:
-        """Whether so little of the reserve is left that writes fail, or are about to."""
-        return self.free <= min(max(self.reserve // 10, _SMALLEST_USEFUL), self.reserve)
+        """Whether no more than the `minimum` is free."""
+        return self.free <= self.minimum
 
 
 class Category(IntEnum):

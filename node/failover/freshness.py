@@ -55,6 +55,10 @@ class Report(msgspec.Struct, frozen=True):
     durations: dict[str, int] = {}
     problems: dict[str, Problem] = {}
 
+    def problem_of(self, ids: Iterable[str]) -> Problem | None:
+        """Return the problem of the group that has the instances with these IDs, or None."""
+        return next((self.problems[id] for id in ids if id in self.problems), None)
+
     def current_at(self, replicas: Iterable[Replica]) -> float:
         """Return the Unix time up to which all of some replicas are known to have all writes, or 0 if any is empty."""
         times = (max(replica.taken_at, self.confirmed.get(key_of(replica), 0)) for replica in replicas)

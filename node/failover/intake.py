@@ -5,13 +5,14 @@ has a maximum size, because clones and compressed files can make it far larger t
 """
 
 import math
-from collections import defaultdict
+from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator
 from dataclasses import dataclass, field
 
 from lxdnode.drivers.config import format_size, parse_size
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.replicas import Replicas
+from lxdnode.drivers.storage.usage import Space
 from lxdnode.node.errors import NoSpace, TooLarge
 from lxdnode.node.instances.volumes.volume_layout import root_quota
 from lxdnode.node.projects.keys import PROJECT_KEYS, REPLICA_SIZE_RATIO
@@ -21,8 +22,10 @@ from lxdnode.node.records.projects import find_project
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.store.tables import View
 
-_MIN_CREDIT, _MAX_CREDIT = 1 << 20, 1 << 30
+_MIN_UNMEASURED, _MAX_UNMEASURED = 1 << 20, 1 << 30
 """Bounds of the bytes that a pool receives between two measurements of its free space."""
+_MARGIN = 1 / 8
+"""Share of the reserve by which a large transfer stops short of it, so that the small ones of others still fit."""
 _SIZE_CHECKS = 8
 """A stream that is longer than its copy's maximum size is checked after each such fraction of that size."""
 
@@ -56,7 +59,8 @@ class Arrival:
         set_name: That of its set in `replicas`.
         parent: The name of the copy from which its stream starts, or "".
         max_size: The bytes that it may take, or 0 for any number.
-        keeps_reserve: False if its instance is about to run in the pool, and so may use the reserve.
+        keeps_reserve: False if it may use the reserve, because its instance is about to run in the pool, or because it
+            replaces a larger copy. It never fills the pool completely.
         received: The bytes of its stream so far.
     """
 
@@ -69,13 +73,22 @@ class Arrival:
     keeps_reserve: bool
     received: int = field(default=0, init=False)
 
+    def floor(self, space: Space) -> float:
+        """Return the bytes that the rest of the stream must leave free in the pool."""
+        if not self.keeps_reserve:
+            return space.minimum
+        margin = space.reserve * _MARGIN
+        return space.reserve + (margin if self.received > margin / 4 else 0)
+
 
 class Intake:
     """Watches the copies that this member receives. Methods raise NoSpace, TooLarge or DriverError."""
 
     def __init__(self) -> None:
-        self._credit = defaultdict[str, int](int)
-        """By pool, the bytes that all transfers together may write before its free space is measured again."""
+        self._spaces: dict[str, Space] = {}
+        """By pool, the latest measurement."""
+        self._unflushed = Counter[str]()
+        """By pool, the received bytes that this measurement may lack, because they may still be in memory."""
         self._sizes: dict[str, tuple[str, float]] = {}
         """By set, the name of its newest copy and an upper bound of the bytes that this copy takes."""
 
@@ -83,25 +96,31 @@ class Intake:
         """Yield the chunks of a copy's stream for as long as the copy is within the limits."""
         pool = arrival.driver.pool
         before = await arrival.driver.space()
-        self._credit[pool] = min(self._credit[pool] or _MAX_CREDIT, before.room // 2)
+        self._spaces[pool] = before
         next_size_check = arrival.max_size or math.inf
         async for chunk in chunks:
             arrival.received += len(chunk)
-            self._credit[pool] -= len(chunk)
-            if arrival.keeps_reserve and self._credit[pool] < 0:
-                await self._renew_credit(arrival)
+            await self._check_room(arrival)
+            self._unflushed[pool] += len(chunk)
             if arrival.received > next_size_check:  # The pool may compress the data, so only its growth tells.
                 next_size_check += arrival.max_size / _SIZE_CHECKS
                 await arrival.replicas.flush()
                 _check_size(arrival, before.free - (await arrival.driver.space()).free)
             yield chunk
 
-    async def _renew_credit(self, arrival: Arrival) -> None:
-        await arrival.replicas.flush()  # The free space does not include the writes that are still in memory.
+    async def _check_room(self, arrival: Arrival) -> None:
+        pool = arrival.driver.pool
+        space = self._spaces[pool]
+        unflushed = self._unflushed[pool]
+        # Each byte counts twice, for its metadata and for what the instances in the pool write meanwhile.
+        if space.free - 2 * unflushed > arrival.floor(space) and unflushed < _MAX_UNMEASURED:
+            return
+        await arrival.replicas.flush()
         space = await arrival.driver.space()
-        if space.room <= 0:
-            raise NoSpace(arrival.driver.pool)
-        self._credit[arrival.driver.pool] = min(max(space.room // 2, _MIN_CREDIT), _MAX_CREDIT)
+        self._spaces[pool] = space
+        self._unflushed[pool] = max(self._unflushed[pool] - unflushed, 0)
+        if space.free <= arrival.floor(space) + _MIN_UNMEASURED:
+            raise NoSpace(pool)
 
     async def check_size(self, arrival: Arrival) -> None:
         """Check the size of a complete copy, which many small streams can also make too large."""

@@ -11,7 +11,7 @@ import structlog
 import trio
 
 from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.failover import copies, db, full_pools, handover
+from lxdnode.node.failover import copies, db, freshness, full_pools, handover
 from lxdnode.node.failover.targets import choose_target, why_left_behind
 from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.fencing import lease_db
@@ -229,6 +229,9 @@ def _plan_departure(node: Node, instance: Expanded) -> Handover | None:
     if not (pool and full_pools.situation_of(view, instance).calls_for_handover):
         return None
     planned = handover.plan(node, instance.id, f'its storage pool "{pool}" was full', accepts_loss=False)
-    if full_pools.pool_without_room(groups.of(view, instance), node.members, planned.target):
+    group = groups.of(view, instance)
+    problem = freshness.report_of(node.members, instance.record.member).problem_of(other.id for other in group)
+    is_refused = problem is not None and problem.cause != "error"
+    if is_refused or full_pools.pool_without_room(group, node.members, planned.target):
         return None
     return msgspec.structs.replace(planned, full_pool=pool)

@@ -24,7 +24,7 @@ from lxdnode.drivers.storage import registry, rsync
 from lxdnode.drivers.storage.base import BACKUP_YAML, Kind, Volume
 from lxdnode.drivers.storage.replicas import Captured, Replicas
 from lxdnode.node.errors import Invalid, NodeError, Unavailable
-from lxdnode.node.failover import freshness, replica_db, status
+from lxdnode.node.failover import freshness, full_pools, replica_db, status
 from lxdnode.node.failover.change_detection import ChangeDetector
 from lxdnode.node.failover.intake import max_size
 from lxdnode.node.failover.replica_db import Transfer
@@ -71,6 +71,10 @@ _REPORTED_FAILURES = 2
 """The number of a group's replications that must fail in a row to end its status `Protected`, unless one is refused."""
 _PAUSE_FACTOR, _MAX_PAUSE = 10, 3600.0
 """A refused transfer is repeated after this many times its duration, but after at most that many seconds."""
+_TRY_OTHERS_AFTER = 300.0
+"""Seconds after which a member that had no room is tried again, if no other has any. The data may have shrunk."""
+_TOLERATED_GROWTH = 1.01
+"""Factor by which volumes may have grown for a transfer that deletes some of their snapshots to count as smaller."""
 _CONFLICTS = (Effect.REPLACES_FILES, Effect.SNAPSHOTS)
 """Actions with these effects abort the transfer, which ZFS would wait for."""
 
@@ -103,17 +107,33 @@ class ReplicaRequest(msgspec.Struct):
         parents: The names of the copies that it must fetch, each with the name of its parent or "". Without any, it
             only checks that it could start the replicas.
         max_sizes: By volume ID, the bytes that each copy may take, or 0 for any number.
+        frees_space: The new replicas are smaller than the present ones, so they may use the reserve for a moment.
     """
 
     transfer: Transfer
     replicas: dict[str, Replica]
     parents: dict[str, str]
     max_sizes: dict[str, int] = {}
+    frees_space: bool = False
 
     @property
     def taken_at(self) -> float:
         """That of the oldest replica. Those of one capture all have the same."""
         return min(replica.taken_at for replica in self.replicas.values())
+
+
+@dataclass(frozen=True)
+class _Shortage:
+    """A pool that had no room for a transfer.
+
+    Attributes:
+        free: Its free bytes before that transfer.
+        until: When that stops ruling the pool out for lack of a better one, on trio's clock.
+    """
+
+    pool: str
+    free: int
+    until: float
 
 
 @dataclass
@@ -130,7 +150,7 @@ class _Progress:
         failures: The number of the latest replications that have failed in a row.
         refusal: The error of the latest transfer, if the standby has refused it.
         retry_at: When that transfer is worth repeating although nothing has changed, on trio's clock.
-        lacking_room: By member ID, the pool that had no room for a transfer, and its free bytes before that transfer.
+        lacking_room: The members that have had no room for their last transfer, by ID.
     """
 
     confirmed: dict[bytes, int] = field(default_factory=dict)
@@ -142,7 +162,7 @@ class _Progress:
     failures: int = 0
     refusal: _Refused | None = None
     retry_at: float = 0.0
-    lacking_room: dict[int, tuple[str, int]] = field(default_factory=dict)
+    lacking_room: dict[int, _Shortage] = field(default_factory=dict)
 
     @property
     def problem(self) -> freshness.Problem | None:
@@ -295,15 +315,22 @@ class Replication:
             await self.replicate(id, replicas)
 
     def _choose_standby(self, group: Sequence[Expanded], leading: str) -> int:
-        return choose_standby(self._node, group, leading, self._refusing(self._progress[group[0].id]))
+        """Choose a standby that has not refused a group. If there is none, consider only the recent refusals."""
+        node = self._node
+        refusing = self._refusing(self._progress[group[0].id])
+        standby = choose_standby(node, group, leading, refusing)
+        if standby in refusing or full_pools.pool_without_room(group, node.members, standby):
+            recent = [member for member, shortage in refusing.items() if shortage.until > trio.current_time()]
+            return choose_standby(node, group, leading, recent)
+        return standby
 
-    def _refusing(self, progress: _Progress) -> set[int]:
-        """Return the IDs of the members that had no room for a group's transfer, and have gained no space since."""
-        refusing = set()
-        for member, (pool, free) in progress.lacking_room.items():
-            space = self._node.members.pool_space(member).get(pool)
-            if space is None or space.free <= free + space.reserve // 4:
-                refusing.add(member)
+    def _refusing(self, progress: _Progress) -> dict[int, _Shortage]:
+        """Return the entries of `lacking_room` whose members have gained no space since."""
+        refusing = {}
+        for member, shortage in progress.lacking_room.items():
+            space = self._node.members.pool_space(member).get(shortage.pool)
+            if space is None or space.free <= shortage.free + space.reserve // 4:
+                refusing[member] = shortage
         return refusing
 
     def _check_worth_repeating(self, group: Sequence[Expanded], leading: str, progress: _Progress) -> None:
@@ -422,7 +449,6 @@ class Replication:
         progress = self._progress[request.transfer.instances[0]]
         spaces = self._node.members.pool_space(standby)
         started = trio.current_time()
-        progress.lacking_room.pop(standby, None)
         try:
             await self._request(request)
         except _Refused as refusal:
@@ -431,8 +457,11 @@ class Replication:
             progress.retry_at = now + min((now - started) * _PAUSE_FACTOR, _MAX_PAUSE)
             if refusal.problem.cause == "no room":
                 pool = refusal.problem.detail
-                progress.lacking_room[standby] = pool, spaces[pool].free if pool in spaces else 0
+                free = spaces[pool].free if pool in spaces else 0
+                progress.lacking_room[standby] = _Shortage(pool, free, max(progress.retry_at, now + _TRY_OTHERS_AFTER))
             raise
+        if request.parents:
+            progress.lacking_room.pop(standby, None)
 
     def _unchanged_group(self, instances: Sequence[str], volumes: list[str]) -> list[Expanded]:
         """Return the instances with some IDs, or raise Interrupted unless they still replicate `volumes`."""
@@ -532,7 +561,33 @@ class Replication:
         for id, own in copies.items():
             stored = replicas_in(self._storage, own[-1].volume.pool)
             max_sizes[id] = await max_size(self._node.store.view(), id, stored, SENT + id, own[-1].name)
-        return ReplicaRequest(transfer, replicas, parents, max_sizes)
+        was_refused = transfer.standby in self._progress[transfer.instances[0]].lacking_room
+        frees_space = was_refused and await self._are_smaller(replicas, previous)
+        return ReplicaRequest(transfer, replicas, parents, max_sizes, frees_space)
+
+    async def _are_smaller(self, new: Mapping[str, Replica], old: Mapping[str, Replica]) -> bool:
+        """Return whether captured replicas would take less space than the recorded ones. Both are by volume ID.
+
+        Without this, deleting files could not help if all pools are short of space: the old copies keep those files.
+        """
+        old_names = {copy.name for replica in old.values() for copy in replica.copies[:-1]}
+        new_names = {copy.name for replica in new.values() for copy in replica.copies[:-1]}
+        if not (new_names <= old_names and all(replica.copies for replica in old.values())):
+            return False
+        try:
+            new_size = await self._size(new)
+            old_size = await self._size(old)
+        except DriverError:  # A parent is missing, so the transfer is a complete one.
+            return False
+        return new_size < old_size * (_TOLERATED_GROWTH if new_names < old_names else 1)
+
+    async def _size(self, replicas: Mapping[str, Replica]) -> int:
+        """Return the bytes of the files in this member's copies of some volumes, without their snapshots."""
+        total = 0
+        for id, replica in replicas.items():
+            copy = replica.copies[-1]
+            total += await replicas_in(self._storage, copy.volume.pool).size(SENT + id, copy.name)
+        return total
 
     async def _make_way(self, transfer: Transfer, previous: Mapping[str, Replica]) -> None:
         """Let a capture succeed in a full pool, if a group is leaving this member or needs a replica to do so."""

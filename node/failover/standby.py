@@ -1,7 +1,5 @@
 """Keep the replicas of other members' volumes: receive them, turn them into volumes, and delete them."""
 
-import errno
-import os
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing
 from functools import partial
@@ -11,7 +9,7 @@ import msgspec
 import structlog
 import trio
 
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, is_lack_of_space
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
@@ -44,8 +42,6 @@ from lxdnode.node.store.tables import Tx
 logger = structlog.get_logger(__name__)
 RECEIVED = "received-"
 """Prefix of the set of copies that makes up a volume's replica, and of that set's lock. The volume's ID follows."""
-_LACK_OF_SPACE = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT), "out of space", "space quota exceeded")
-"""How btrfs and ZFS say that a stream does not fit. A complete stream would fit even less."""
 
 
 class Standby:
@@ -166,9 +162,12 @@ class Standby:
         pool = copy.volume.pool
         parent = request.parents[copy.name]
         replicas = replicas_in(self._storage, pool)
-        is_arriving = request.transfer.move or pending_handover(self._node.store.view(), request.transfer.instances[0])
+        handover = pending_handover(self._node.store.view(), request.transfer.instances[0])
+        # An instance that leaves a full pool by itself may be the one that has filled it.
+        is_arriving = request.transfer.move or (handover and not handover.full_pool)
+        keeps_reserve = not (is_arriving or request.frees_space)
         max_size = request.max_sizes.get(id, 0)
-        arrival = Arrival(self._storage.driver(pool), replicas, RECEIVED + id, copy, parent, max_size, not is_arriving)
+        arrival = Arrival(self._storage.driver(pool), replicas, RECEIVED + id, copy, parent, max_size, keeps_reserve)
         url = f"{PATH}/{id}?copy={copy.name}"
         async with self._node.peers.exchange(request.transfer.owner, "GET", url) as exchange:
             if exchange.status != 200:
@@ -177,7 +176,7 @@ class Standby:
                 async with aclosing(self.intake.watch(arrival, exchange.chunks())) as chunks:
                     await replicas.receive(RECEIVED + id, copy.name, parent, chunks)
             except (DriverError, OSError) as error:
-                if any(words in str(error) for words in _LACK_OF_SPACE):
+                if is_lack_of_space(error):  # A complete stream would fit even less.
                     raise NoSpace(pool) from error
                 if parent and isinstance(error, DriverError):
                     raise PreconditionFailed(str(error)) from error

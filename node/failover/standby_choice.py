@@ -101,6 +101,8 @@ def _awaited_source(node: Node, group: Sequence[Expanded], volume: str, candidat
     view = node.store.view()
     instance = group[0]
     past = view.get(FAILOVERS, instance.id)
+    if node.shutdown.is_set():  # The group needs a replica now, to be handed over again.
+        return 0
     if past is None or past.lost_since or time.time() - past.at > _REPLACE_AFTER or past.source in candidates:
         return 0
     source = member_db.find_member(view, past.source)

@@ -135,7 +135,7 @@ def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatu
     status.diverged = diverged_data_of(view, instance.id, members)
     status.copies = startable(view, instance, members)
     failure = _failure(view, instance, members)
-    problem = next((report.problems[other.id] for other in group if other.id in report.problems), None)
+    problem = report.problem_of(other.id for other in group)
     status.full_pool = _full_pool(view, instance, members, standby, problem)
     hindrance = _hindrance(status, problem)
     if progress := _progress(view, instance):

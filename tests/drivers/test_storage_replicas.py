@@ -348,8 +348,8 @@ async def test_synced_write_is_a_change_after_a_power_cut(pools: list[Driver], t
 
     await here.mount()
 
+    assert not await is_unchanged(here, "a")  # First, because reading a file changes its access time.
     assert (here.path(C1) / "rows").read_bytes() == written
-    assert not await is_unchanged(here, "a")
 
 
 async def test_only_changes_of_the_volume_itself_count(pools: list[Driver]) -> None:

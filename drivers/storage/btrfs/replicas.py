@@ -99,7 +99,9 @@ class BtrfsReplicas(Replicas):
         await _complete(area.path / name, nested)
 
     async def size(self, set_name: str, name: str) -> int:
-        parts = await trio.Path(self._area(set_name).path, name).glob(f"{_TOP}*")
+        parts = list(await trio.Path(self._area(set_name).path, name).glob(f"{_TOP}*"))
+        if not parts:
+            raise DriverError(f'The copy "{name}" is missing from storage pool "{self._pool.pool}"')
         return await space.taken_by(self._pool.mount_point, list(map(Path, parts)))
 
     async def mark_received(self, set_name: str, name: str) -> None:

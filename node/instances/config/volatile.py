@@ -6,11 +6,13 @@ from collections.abc import Callable, Iterator, Mapping
 from itertools import count
 
 from lxdnode.drivers.config import interface_name, is_true, mac_address, without_empty
+from lxdnode.drivers.cpu_work import origin
 from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.linux.idmap import MIN_RANGE_SIZE, IdMap, Range
 from lxdnode.drivers.oci.config import is_application
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.projects.addresses import are_separated
+from lxdnode.node.records.instance_keys import LEFT_FULL_POOL
 from lxdnode.node.records.instances import INSTANCES, STATUS, Expanded, Status
 from lxdnode.node.store.tables import CLAIMS, Tx, View
 
@@ -95,13 +97,16 @@ def is_protected(key: str) -> bool:
 def merge_update(old: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
     """Return the volatile keys after a client update, keeping the protected ones.
 
-    LXD lets a client drop these keys, and then shifts the file system twice. The UUIDs are kept if omitted.
+    LXD lets a client drop these keys, and then shifts the file system twice. The UUIDs are kept if omitted. A
+    restricted client cannot change `volatile.left_full_pool`, because it could otherwise fill the pool of each member
+    in turn.
     """
+    is_restricted = origin.get().account is not None
     identity = {key: old[key] for key in (UUID, GENERATION) if key in old}
     return (
         identity
         | {k: v for k, v in given.items() if not is_protected(k)}
-        | {k: v for k, v in old.items() if is_protected(k)}
+        | {k: v for k, v in old.items() if is_protected(k) or (k == LEFT_FULL_POOL and is_restricted)}
     )
 
 

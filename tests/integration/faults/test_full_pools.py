@@ -51,7 +51,8 @@ def writer(cluster: Cluster) -> Iterator[rows.Writer]:
     """The client of a protected container on m1, which ends when it cannot store a row. Its standby is m2."""
     api = cluster[3]
     failover.wait_for_voters(cluster)
-    api.post(f"{VOLUMES}?target=m1", {"name": "data"})
+    # ZFS lists freed space a few seconds before it can use that space.
+    within(60, "m1 creates a volume", lambda: api.lxc("storage", "volume", "create", POOL, "data", "--target=m1"))
     devices = {
         "root": {"type": "disk", "pool": POOL, "path": "/"},
         "data": {"type": "disk", "pool": POOL, "source": "data", "path": "/data"},
@@ -179,6 +180,18 @@ def test_transfer_leaves_the_reserve_and_frees_its_space(cluster: Cluster, write
         within(20, "m2 has its space back", lambda: free_space(cluster[2]) > before - 10 * MIB)
         api.command("failover", "replicate", NAME)
         assert failover.status(api, NAME)["standby"] == "m3", "the configured standby must not be tried again"
+
+
+@on_btrfs
+@pytest.mark.release
+def test_deleting_files_shrinks_a_replica_that_has_no_room(cluster: Cluster, writer: rows.Writer) -> None:
+    api = cluster[3]
+    write_random(api, "/data/large", 100)
+    api.command("failover", "replicate", NAME)
+    with filled(cluster[3]), filled(cluster[2], leaving=50 * MIB):
+        wait_for_status(api, "has no room for its replica", status="Degraded")
+        api.lxc("exec", NAME, "--", "rm", "/data/large")
+        wait_for_standby(api, "m2")
 
 
 @on_both_drivers

@@ -1,5 +1,6 @@
 """The decisions that depend on the free space of pools: reserves, placement, standbys, transfers and handovers."""
 
+import contextvars
 import time
 from collections.abc import AsyncGenerator, Collection, Mapping
 from contextlib import aclosing
@@ -7,15 +8,18 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
+from lxdnode.drivers.cpu_work import Origin, origin
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.usage import Space
 from lxdnode.node.errors import NodeError, NoSpace, TooLarge, Unavailable
 from lxdnode.node.failover.full_pools import Situation
 from lxdnode.node.failover.intake import Arrival, Intake
 from lxdnode.node.failover.standby_choice import choose_standby, roomiest
+from lxdnode.node.instances.config.volatile import merge_update
 from lxdnode.node.instances.placement.placement import space_shortage
 from lxdnode.node.members.db import members
 from lxdnode.node.records.failover import FAILOVERS, REPLICAS, Copy, PastFailover, VolumeRef, set_replica
+from lxdnode.node.records.instance_keys import LEFT_FULL_POOL
 from lxdnode.node.storage.free_space import is_news
 from lxdnode.node.store.tables import Tx
 from tests.harness.failover_database import PROTECTED, Database
@@ -75,6 +79,7 @@ def standby_for(
     cluster: Database, spaces: Mapping[int, Space], offline: Collection[int] = (), refusing: Collection[int] = ()
 ) -> int:
     node = cluster.node(1)
+    node.shutdown.is_set.return_value = False
     node.members = MagicMock(own_pool_space={"pool": Space(100 * GIB, 50 * GIB)})
     node.members.pool_space = lambda member: {"pool": spaces.get(member, ROOMY)}
     node.members.reachable.return_value = {1, 2, 3}.difference(offline)
@@ -182,9 +187,10 @@ class Pool:
     ("pool", "limits", "error", "least_free"),
     [
         (Pool(500), {}, None, 300),
-        (Pool(250), {}, NoSpace, 98),
+        (Pool(250), {}, NoSpace, 112),
         (Pool(90), {}, NoSpace, 90),
         (Pool(250), {"moves": True}, None, 50),
+        (Pool(200), {"moves": True}, NoSpace, 32),
         (Pool(500), {"max_size": 80}, TooLarge, 405),
         (Pool(500, share=0.25), {"max_size": 80}, None, 450),
     ],
@@ -199,6 +205,24 @@ async def test_transfer_stops_at_a_limit(
     else:
         assert error is None
     assert pool.free >= least_free * MIB
+
+
+async def test_small_transfer_fits_after_a_large_one_was_stopped() -> None:
+    pool = Pool(250)
+    intake = Intake()
+    with pytest.raises(NoSpace):
+        await pool.receive(intake, 200, "large")
+    await pool.receive(intake, 2, "small")
+    assert (await pool.space()).room > 0
+
+
+@pytest.mark.parametrize(("account", "is_kept"), [(None, False), ("tenant", True)])
+def test_only_an_administrator_allows_another_handover(account: str | None, is_kept: bool) -> None:
+    def update() -> dict[str, str]:
+        origin.set(Origin(account=account))
+        return merge_update({LEFT_FULL_POOL: "pool"}, {})
+
+    assert (LEFT_FULL_POOL in contextvars.copy_context().run(update)) == is_kept
 
 
 async def test_small_transfers_cannot_add_up_beyond_the_maximum_size() -> None:

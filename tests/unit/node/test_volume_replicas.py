@@ -344,7 +344,7 @@ async def test_replication_captures_nothing_if_the_protection_ends_while_it_wait
     cluster = Database({"b": ""}, "b")
     cluster.replicate("b", 2)
     node = cluster.node(1)
-    node.members = Mock(reachable=lambda: {1, 2, 3})
+    node.members = Mock(reachable=lambda: {1, 2, 3}, pool_space=lambda _member: {})
     node.local_state.get.return_value = None
     pool = AsyncMock()
     monkeypatch.setattr(replication, "replicas_in", lambda _storage, _name: pool)
