@@ -16,7 +16,7 @@ from lxdnode.node.moves import volumes
 from lxdnode.node.records.failover import replicas_of
 from lxdnode.node.records.instances import INSTANCES, STOPPED, Expanded, expand
 from lxdnode.node.state import Node
-from lxdnode.node.storage import volumes_db
+from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.store.tables import View
 
 FAIL = "fail"
@@ -160,8 +160,9 @@ async def preview(view: View, node: Node, member: int, override: str) -> list[Pl
         row = PlannedInstance(instance.name, instance.project, state, decision.mode, "", [], decision.reason)
         if decision.target:
             planned.append((decision.target, placement.Workload.of(instance)))
-            carried = volumes.carried(view, instance, decision.target, group=(instance.id, *decision.others))
-            located = (volumes_db.locate(view, group[-1].id) for group in carried)
+            group = [instance, *(expand(view, id) for id in decision.others)]
+            carried = {parts[-1].id for parts in volumes.carried_by_all(view, group, decision.target)}
+            located = (volumes_db.locate(view, id) for id in carried.intersection(disks.volume_ids(view, instance)))
             row.volumes = sorted(f"{pool}/{volume.name}" for pool, volume in located)
             row.target = name_of(view, decision.target)
             notice = volumes.announce_namesakes(view, [instance], decision.target)

@@ -47,6 +47,8 @@ EVACUATED = "is evacuated"
 _LIMIT = "limits.memory"
 _LOW_MEMORY = 0.1
 """A member with less than this share of its memory available is used only if all others are as short of it."""
+_RESERVE_USED = 2
+"""The result of `space_shortage` from which even a member with a replica is not preferred."""
 _RECORD_TIME, _DOWNLOAD_TIME = 3.0, 120.0
 """Seconds for which a launch counts while its instance has no record, without and with a download."""
 
@@ -240,7 +242,8 @@ def choose_member(
     candidates = sorted(node.members.reachable().intersection(candidates)) or candidates
     if placement_group:
         candidates = placement_groups.best_members(placement_group, peers, candidates)
-    candidates = [number for number in candidates if number in preferred] or candidates
+    shortages = {number: space_shortage(workload.devices, node.members.pool_space(number)) for number in preferred}
+    candidates = [number for number in candidates if shortages.get(number, _RESERVE_USED) < _RESERVE_USED] or candidates
     return candidates[0] if len(candidates) == 1 else _least_loaded(view, node, workload, candidates, planned)
 
 

@@ -615,7 +615,7 @@ def test_group_moves_and_fails_over_together(cluster: Cluster, api: Daemon) -> N
 def test_group_is_evacuated_and_restored_together(api: Daemon, pool: str) -> None:
     group = SharedVolume(api, "bb", pool)
     rows = api.get(f"{M1}/evacuation")["instances"]
-    assert [(row["name"], row["volumes"]) for row in rows] == [("front", [f"{pool}/shared"]), ("back", [])]
+    assert [(row["name"], row["volumes"]) for row in rows] == [(name, [f"{pool}/shared"]) for name in ("front", "back")]
     api.lxc("cluster", "evacuate", "m1", "--force")
     assert {group.check(boots=2)} == {row["target"] for row in rows}
     api.lxc("cluster", "restore", "m1", "--force")
