@@ -64,6 +64,10 @@ class Replicas(ABC):
     async def flush(self) -> None:
         """Write the pool's pending changes to disk. A `capture` right afterwards has little to wait for."""
 
+    async def reclaim(self) -> None:
+        """Have the space of pruned copies freed now, and wait a few seconds for that."""
+        await self.flush()
+
     async def can_be_parent(self, snapshot: Volume, volume: Volume) -> bool:
         """Return whether a copy of a snapshot is a useful parent for newer snapshots and for the volume."""
         return True

@@ -4,13 +4,15 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 
+from lxdnode.drivers.config import format_size
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding, Skip
-from lxdnode.node.failover import copies, full_pools, replica_db, status
+from lxdnode.node.failover import copies, freshness, full_pools, replica_db, status
 from lxdnode.node.failover.leftovers import Located
 from lxdnode.node.failover.manager import Failover
 from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.members import db as member_db
+from lxdnode.node.projects.keys import REPLICA_SIZE_RATIO
 from lxdnode.node.records.failover import FAILING_OVER, LEASES, suffix_of
 from lxdnode.node.records.instance_keys import FAILOVER_STANDBY, LEFT_FULL_POOL
 from lxdnode.node.records.instances import INSTANCES, Expanded, expand
@@ -42,6 +44,7 @@ def _instances(context: Context, failover: Failover) -> Iterator[Finding]:
     own = {instance.id for instance in status.requested(view, context.member)}
     stranded = {id for _member, lease in view.all(LEASES) for id in lease.problems}
     failing = failover.failing()
+    report = freshness.report_of(context.require_daemon().node.members, context.member)
     lease = view.get(LEASES, str(context.member))
     # This daemon is running, so an instance waits for it only in the first and last moments of its process.
     passing = {*(lease.awaited if lease else ()), *filter(failover.is_settling, own)} - stranded - failing
@@ -52,6 +55,10 @@ def _instances(context: Context, failover: Failover) -> Iterator[Finding]:
             yield _unencrypted_replica(instance, current)
         if id in own and current.full_pool and current.status in ("Degraded", "Unprotected"):
             yield _lack_of_space(context, instance, current, current.full_pool)
+            continue
+        problem = report.problem_of(other.id for other in groups.of(view, instance))
+        if id in own and current.status == "Unprotected" and problem and problem.cause == "too large":
+            yield _too_large(instance, current)
             continue
         if current.message == status.NO_REPLICA and id not in stranded and failover.awaits_replica(id):
             continue  # Its first replication is running, and the user has nothing to fix.
@@ -78,20 +85,34 @@ def _instances(context: Context, failover: Failover) -> Iterator[Finding]:
 def _lack_of_space(
     context: Context, instance: Expanded, current: status.FailoverStatus, pool: status.FullPool
 ) -> Finding:
+    members = context.require_daemon().node.members
+    member = member_db.get_by_name(context.view, pool.location).number
     remedy = f'Free space in pool "{pool.name}" on {pool.location}, or enlarge that pool'
+    if (space := members.pool_space(member).get(pool.name)) and pool.location != current.location:
+        remedy += f". It has {format_size(space.free)} free, and replicas leave {format_size(space.reserve)} unused"
     if pool.location == current.location:
         target = _member_with_room(context, instance, current.standby)
         move = f"lxd-node move {instance.name} --target {target}{project_flag(instance.project)}"
         remedy += f', or move the instance with "{move}"' if target else ""
     else:
         remedy += ". The instance gets another standby by itself as soon as any member has room"
-    member = member_db.get_by_name(context.view, pool.location).number
-    contents = pool_contents.describe(context.require_daemon().node.members, member, pool.name)
+    contents = pool_contents.describe(members, member, pool.name)
     return Finding(
         FindingType.PROTECTED_INSTANCE_LACKS_SPACE,
         "high",
         ". ".join(filter(None, (f'Instance "{instance.qualified_name}": {current.message}', contents))),
         remedy,
+        instance.qualified_name,
+        url("instances", instance.name, project=instance.project),
+    )
+
+
+def _too_large(instance: Expanded, current: status.FailoverStatus) -> Finding:
+    return Finding(
+        FindingType.CANNOT_FAIL_OVER,
+        "high",
+        f'Instance "{instance.qualified_name}": {current.message}',
+        f"Delete such files, or allow more with: lxc project set {instance.project} {REPLICA_SIZE_RATIO}=RATIO",
         instance.qualified_name,
         url("instances", instance.name, project=instance.project),
     )

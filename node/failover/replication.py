@@ -107,14 +107,14 @@ class ReplicaRequest(msgspec.Struct):
         parents: The names of the copies that it must fetch, each with the name of its parent or "". Without any, it
             only checks that it could start the replicas.
         max_sizes: By volume ID, the bytes that each copy may take, or 0 for any number.
-        frees_space: The new replicas are smaller than the present ones, so they may use the reserve for a moment.
+        may_use_reserve: The group is about to run on the standby, or the new replicas are smaller than the old ones.
     """
 
     transfer: Transfer
     replicas: dict[str, Replica]
     parents: dict[str, str]
     max_sizes: dict[str, int] = {}
-    frees_space: bool = False
+    may_use_reserve: bool = False
 
     @property
     def taken_at(self) -> float:
@@ -562,8 +562,17 @@ class Replication:
             stored = replicas_in(self._storage, own[-1].volume.pool)
             max_sizes[id] = await max_size(self._node.store.view(), id, stored, SENT + id, own[-1].name)
         was_refused = transfer.standby in self._progress[transfer.instances[0]].lacking_room
-        frees_space = was_refused and await self._are_smaller(replicas, previous)
-        return ReplicaRequest(transfer, replicas, parents, max_sizes, frees_space)
+        handover = pending_handover(self._node.store.view(), transfer.instances[0])
+        # A group that leaves a full pool by itself may be the one that has filled it.
+        may_use_reserve = self._is_leaving(transfer) and not (handover and handover.full_pool)
+        may_use_reserve = may_use_reserve or (was_refused and await self._are_smaller(replicas, previous))
+        return ReplicaRequest(transfer, replicas, parents, max_sizes, may_use_reserve)
+
+    def _is_leaving(self, transfer: Transfer) -> bool:
+        """Return whether a transfer prepares a move, a handover, or the handover at this host's shutdown."""
+        node = self._node
+        handover = pending_handover(node.store.view(), transfer.instances[0])
+        return bool(transfer.move or handover or node.shutdown.is_set())
 
     async def _are_smaller(self, new: Mapping[str, Replica], old: Mapping[str, Replica]) -> bool:
         """Return whether captured replicas would take less space than the recorded ones. Both are by volume ID.
@@ -591,10 +600,9 @@ class Replication:
 
     async def _make_way(self, transfer: Transfer, previous: Mapping[str, Replica]) -> None:
         """Let a capture succeed in a full pool, if a group is leaving this member or needs a replica to do so."""
-        node = self._node
-        view = node.store.view()
-        is_leaving = transfer.move or node.shutdown.is_set() or pending_handover(view, transfer.instances[0])
-        if is_leaving or not all(replica.copies and not replica.is_outdated for replica in previous.values()):
+        view = self._node.store.view()
+        has_replica = all(replica.copies and not replica.is_outdated for replica in previous.values())
+        if self._is_leaving(transfer) or not has_replica:
             for pool in {volume_ref(view, id).pool for id in previous}:
                 await replicas_in(self._storage, pool).make_way()
 
@@ -735,7 +743,9 @@ class Replication:
             view = self._node.store.view()
             if original := original_of(view, id):
                 pools = pools_of(view, replica) | {original.volume.pool}
-                kept = [*replica.copies[-1:], *self._cached_parents(id)]
+                # A former standby becomes the standby again if its successor turns out to have no room.
+                former = (other for other in replicas_of(view, id).values() if other.state == "superseded")
+                kept = [copy for other in (replica, *former) for copy in other.copies[-1:]] + self._cached_parents(id)
                 await prune_set(self._storage, SENT + id, pools, kept, deletions.Scratch())
 
 

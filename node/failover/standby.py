@@ -28,7 +28,6 @@ from lxdnode.node.records.failover import (
     Replica,
     VolumeRef,
     has_diverged,
-    pending_handover,
     set_replica,
 )
 from lxdnode.node.records.instances import Expanded, expand
@@ -105,8 +104,8 @@ class Standby:
             for id, replica in previous.items() if request.parents else ():
                 pools = pools_of(self._node.store.view(), request.replicas[id])
                 await prune_set(self._storage, RECEIVED + id, pools, replica.copies, deletions.Scratch())
-                for pool in pools:  # Otherwise btrfs begins to free the space up to 30 seconds later.
-                    await replicas_in(self._storage, pool).flush()
+                for pool in pools:
+                    await replicas_in(self._storage, pool).reclaim()
         except (NodeError, DriverError, OSError) as error:  # The transfer's own error matters more.
             logger.warning("failed to delete the data of a failed transfer", error=error_message(error))
 
@@ -162,10 +161,7 @@ class Standby:
         pool = copy.volume.pool
         parent = request.parents[copy.name]
         replicas = replicas_in(self._storage, pool)
-        handover = pending_handover(self._node.store.view(), request.transfer.instances[0])
-        # An instance that leaves a full pool by itself may be the one that has filled it.
-        is_arriving = request.transfer.move or (handover and not handover.full_pool)
-        keeps_reserve = not (is_arriving or request.frees_space)
+        keeps_reserve = not request.may_use_reserve
         max_size = request.max_sizes.get(id, 0)
         arrival = Arrival(self._storage.driver(pool), replicas, RECEIVED + id, copy, parent, max_size, keeps_reserve)
         url = f"{PATH}/{id}?copy={copy.name}"

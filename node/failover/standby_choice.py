@@ -83,6 +83,8 @@ def _with_room(
         return is_eligible and member not in refusing and not full_pools.pool_without_room(group, node.members, member)
 
     holders = {member for member, replica in replicas.items() if replica.copies}
+    if node.shutdown.is_set() and members & holders:  # There is no time for a full copy, and the reserve may be used.
+        return set(members & holders)
     return set(filter(has_room, members)) or set(members & holders or members & replicas.keys() or members)
 
 

@@ -143,7 +143,8 @@ def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatu
         status.message = progress
     elif reason := _why_unprotected(view, instance, complete, members):
         status.status = "Unprotected"
-        reason = f"{reason}, because {hindrance}" if reason == NO_REPLICA and hindrance else reason
+        if hindrance and (reason == NO_REPLICA or status.full_pool):
+            reason += f", because {hindrance}" if reason == NO_REPLICA else f", and {hindrance}"
         status.message = f"{failure}, but {reason}" if failure else reason
     elif failure:
         status.status = "Failing over"

@@ -28,8 +28,6 @@ from lxdnode.drivers.storage.keys import PREALLOCATE
 from lxdnode.drivers.storage.usage import Category, Usage
 
 logger = structlog.get_logger(__name__)
-_RECLAIM_TIMEOUT = 5.0
-"""Seconds to wait for a deleted volume's space. The kernel keeps freeing it afterwards."""
 
 
 class Btrfs(Dir):
@@ -206,7 +204,7 @@ class Btrfs(Dir):
                 await quotas.limit(path, 0)
                 await trio.to_thread.run_sync(subvolumes.delete, path)
             if _is_nearly_full(path.parent):
-                await _reclaim(path.parent)
+                await space.reclaim(path.parent)
         else:
             await super()._remove(path)
 
@@ -306,14 +304,3 @@ def _is_nearly_full(path: Path) -> bool:
     """Return whether at most a tenth of the file system is free."""
     statvfs = os.statvfs(path)
     return statvfs.f_bavail * 10 <= statvfs.f_blocks
-
-
-async def _reclaim(path: Path) -> None:
-    """Make the kernel free the space of deleted subvolumes now.
-
-    Otherwise it starts up to 30 seconds later, and a full file system stays unwritable until then.
-    """
-    await trio.to_thread.run_sync(subvolumes.sync, path)
-    with trio.move_on_after(_RECLAIM_TIMEOUT):
-        await run("btrfs", "subvolume", "sync", "-s", "1", path)
-    await trio.to_thread.run_sync(subvolumes.sync, path)

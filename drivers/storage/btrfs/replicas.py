@@ -78,6 +78,9 @@ class BtrfsReplicas(Replicas):
     async def flush(self) -> None:
         await trio.to_thread.run_sync(subvolumes.sync, self._pool.mount_point)
 
+    async def reclaim(self) -> None:
+        await space.reclaim(self._pool.mount_point)
+
     async def send(self, set_name: str, name: str, parent: str) -> AsyncGenerator[bytes, None]:
         area = self._area(set_name)
         copy, base = area.path / name / _TOP, area.path / parent / _TOP if parent else None

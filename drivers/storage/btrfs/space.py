@@ -1,4 +1,7 @@
-"""Measure the space that btrfs volumes take, without quotas and at low priority. Functions raise `DriverError`."""
+"""Measure the space that btrfs volumes take, and free that of deleted volumes. Functions raise `DriverError`.
+
+Measuring needs no quotas, and has low priority.
+"""
 
 import hashlib
 import os
@@ -12,7 +15,7 @@ from pathlib import Path
 
 import trio
 
-from lxdnode.drivers.command import running
+from lxdnode.drivers.command import run, running
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import mount_api
 from lxdnode.drivers.linux.directories import open_directory
@@ -24,6 +27,8 @@ _LOW_PRIORITY = ("nice", "-n", "19", "ionice", "-c", "2", "-n", "7")
 _VOLUME_TIMEOUT = 600.0
 """Seconds after which a volume is given up, so that one with countless extents cannot hold up the others for long."""
 _POOL_TIMEOUT = 3600.0
+_RECLAIM_TIMEOUT = 5.0
+"""Seconds to wait for a deleted volume's space. The kernel keeps freeing it afterwards."""
 
 
 async def estimate(pool: Path, volume: Path, previous: Usage | None) -> Usage:
@@ -104,3 +109,14 @@ async def _count(pool: Path, numbers: Sequence[int], timeout: float) -> list[tup
         with trio.CancelScope(shield=True):  # If the pool has been unmounted meanwhile, this waits for the disk.
             await trio.to_thread.run_sync(os.close, mount)
     return [(int(extents), int(inline)) for extents, inline in map(bytes.split, output.splitlines())]
+
+
+async def reclaim(path: Path) -> None:
+    """Make the kernel free the space of deleted subvolumes now.
+
+    Otherwise it starts up to 30 seconds later, and a full file system stays unwritable until then.
+    """
+    await trio.to_thread.run_sync(subvolumes.sync, path)
+    with trio.move_on_after(_RECLAIM_TIMEOUT):
+        await run("btrfs", "subvolume", "sync", "-s", "1", path)
+    await trio.to_thread.run_sync(subvolumes.sync, path)

@@ -81,8 +81,9 @@ def writer(cluster: Cluster) -> Iterator[rows.Writer]:
         within(120, f"{member.name} has room", lambda member=member: free_space(member) > 300 * MIB)
 
 
-def free_space(member: Daemon) -> int:
-    subprocess.run(["sync", "-f", filler_of(member)], check=True)
+def free_space(member: Daemon, *, syncs: bool = True) -> int:
+    if syncs:
+        subprocess.run(["sync", "-f", filler_of(member)], check=True)
     space = os.statvfs(filler_of(member))
     return space.f_bavail * space.f_frsize
 
@@ -177,9 +178,37 @@ def test_transfer_leaves_the_reserve_and_frees_its_space(cluster: Cluster, write
         before = free_space(cluster[2])
         write_random(api, "/data/large", 100)  # It would fit, but only into the reserve.
         wait_for_standby(api, "m3")
-        within(20, "m2 has its space back", lambda: free_space(cluster[2]) > before - 10 * MIB)
+        within(10, "m2 has its space back", lambda: free_space(cluster[2], syncs=False) > before - 10 * MIB)
         api.command("failover", "replicate", NAME)
         assert failover.status(api, NAME)["standby"] == "m3", "the configured standby must not be tried again"
+
+
+@on_btrfs
+@pytest.mark.release
+def test_replication_resumes_after_a_file_that_no_member_had_room_for(cluster: Cluster, writer: rows.Writer) -> None:
+    api = cluster[3]
+    write_random(api, "/data/large", 150)
+    api.command("failover", "replicate", NAME)
+    with filled(cluster[2], leaving=140 * MIB), filled(cluster[3], leaving=140 * MIB):
+        before = free_space(cluster[3])
+        log = Path(f"{cluster[1].directory}.log")
+        logged = len(log.read_text())
+        write_random(api, "/data/dump", 120)
+        within(120, "m3 has refused too", lambda: "on m3 has no room" in log.read_text()[logged:])
+        api.lxc("exec", NAME, "--", "rm", "/data/dump")
+        wait_for_standby(api, "m2")
+        assert free_space(cluster[3], syncs=False) > before - 10 * MIB
+
+
+@on_btrfs
+@pytest.mark.release
+def test_shutdown_hands_over_into_the_reserve(cluster: Cluster, writer: rows.Writer) -> None:
+    api = cluster[3]
+    with filled(cluster[3]), filled(cluster[2], leaving=55 * MIB):
+        wait_for_status(api, "has no room for its replica", status="Degraded")
+        cluster[1].command("shutdown")
+        writer.wait_for_rows("m2")
+        assert not writer.missing(api, NAME)
 
 
 @on_btrfs
@@ -286,6 +315,10 @@ def test_reboot_sends_only_the_changes(cluster: Cluster, writer: rows.Writer) ->
         rebooted.start().wait_ready()
         wait_for_standby(api, rebooted.name)
         failover.wait_for_voters(cluster)
+
+    api.command("move", NAME, "--target", "m2")
+    writer.wait_for_rows("m2")
+    wait_for_standby(api, "m1")
 
     assert failover.received_bytes(cluster) - before < 20 * MIB
     assert not writer.missing(api, NAME) and not failover.diverged_data(api)

@@ -16,6 +16,7 @@ from lxdnode.node.errors import Invalid
 from lxdnode.node.failover import handover, status
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import failover_policy
+from lxdnode.node.members.address_overrides import AddressOverrides
 from lxdnode.node.networks.external.status import Problem
 from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.projects import db as project_db
@@ -66,6 +67,8 @@ def context_of(tx: Tx, member: int, *silent: int) -> Any:
     node.members.failed_pools.return_value = set()
     node.members.pool_space.return_value = {}
     node.members.replication_report.return_value = b""
+    node.address_overrides = AddressOverrides(MagicMock(get=lambda *_key: None))
+    node.settings.all.return_value = {}
     node.members.reachable.return_value = {1, 2, 3} - set(silent)
     return context
 

@@ -190,7 +190,7 @@ def install(patches: Patches) -> None:
     patches.replace(streams.receive_one, _receive)
     for quota_function in (quotas.delete_stale_qgroups, quotas.rescan_after_snapshot, quotas.resume):
         patches.replace(quota_function, returning(None))
-    for async_function in (quotas.usage, quotas.measure, quotas.limit, driver._reclaim):
+    for async_function in (quotas.usage, quotas.measure, quotas.limit, space.reclaim):
         patches.replace(async_function, returning_soon(0))
     patches.replace(space.by_category, returning_soon({}))
     patches.set(replicas.BtrfsReplicas, "_is_unchanged", _is_unchanged)
