@@ -5,10 +5,10 @@ from pathlib import Path
 
 from lxdnode.drivers.images.disks import DiskImage
 from lxdnode.drivers.storage.stream_format import Subvolume
-from lxdnode.node.errors import Invalid
+from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.instances.volumes.migration_sink import InstanceSink
 from lxdnode.node.records.images import Remote
-from lxdnode.node.records.instances import Instance, Snapshot
+from lxdnode.node.records.instances import Expanded, Instance, Snapshot
 from lxdnode.node.storage.transfer import Source, Validate
 from lxdnode.node.store.tables import DEFAULT_PROJECT
 
@@ -84,6 +84,12 @@ class CopySource(InstanceSource):
     snapshots: tuple[Snapshot, ...]
     with_snapshots: bool = True
     allow_inconsistent: bool = False
+
+    def check_unchanged(self, instance: Expanded) -> None:
+        """Raise NodeError if the locked source has got other files since the request, which its `config` describes."""
+        for key, default in (("volatile.base_image", ""), ("volatile.last_state.idmap", "[]")):
+            if (self.config.get(key) or default) != (instance.local.get(key) or default):
+                raise NodeError(f'The image or the ID map of "{instance.name}" has changed during the copy. Try again')
 
 
 @dataclass(frozen=True, kw_only=True)
