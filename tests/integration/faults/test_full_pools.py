@@ -191,10 +191,9 @@ def test_replication_resumes_after_a_file_that_no_member_had_room_for(cluster: C
     api.command("failover", "replicate", NAME)
     with filled(cluster[2], leaving=140 * MIB), filled(cluster[3], leaving=140 * MIB):
         before = free_space(cluster[3])
-        log = Path(f"{cluster[1].directory}.log")
-        logged = len(log.read_text())
+        logged = len(cluster[1].output())
         write_random(api, "/data/dump", 120)
-        within(120, "m3 has refused too", lambda: "on m3 has no room" in log.read_text()[logged:])
+        within(120, "m3 has refused too", lambda: "on m3 has no room" in cluster[1].output()[logged:])
         api.lxc("exec", NAME, "--", "rm", "/data/dump")
         wait_for_standby(api, "m2")
         assert free_space(cluster[3], syncs=False) > before - 10 * MIB

@@ -97,7 +97,7 @@ class Item:
         member: "" if any member is right.
         data: None where it cannot be observed, and for a volume that a backup leaves out.
         is_down: It should run, but did not start, as without one of its volumes. A boot, an evacuation or a failover
-            tries again.
+            tries again, and so does the daemon within ten seconds of a failed start.
         entry: Its ID in the trash, once that has been seen.
         flavor: "app" for an application container, "block" for a block volume.
         id: Stays through renames, moves and the trash. The API does not show the daemon's own.
@@ -426,6 +426,8 @@ class Model:
         self, item: Item, seen: Item, leeway: _Leeway, is_protected: bool, set_aside: Collection[Markers]
     ) -> Item | None:
         """Return what an item may have become if it is `seen` now, or None if that would be a loss of data."""
+        if item.is_down and seen.is_running:
+            item = replace(item, is_running=True)
         if leeway is _Leeway.NONE:
             return item
         may_move = is_protected or (self.is_scattered and not item.is_trashed)
@@ -433,8 +435,6 @@ class Model:
         # The step itself may have changed its disks.
         if self.missing_disks(item) or self.missing_disks(replace(item, disks=seen.disks)):
             moved.is_running = item.is_running and seen.is_running  # It cannot start again after a fault.
-        if item.is_down and seen.is_running:
-            moved.is_running = True
         if leeway is _Leeway.MOVED:
             return moved
         if not (is_protected or self._has_new_data(item)):
