@@ -195,15 +195,7 @@ class Refreshes:
             else:
                 receive = partial(self._receive, id, instance, intent, source, gained, requestor)
             await source.request(intent.gained.values(), base[0] if base else "")
-            try:
-                await self._prepare(id, intent, receive)
-            except DriverError as error:
-                if not base or is_lack_of_space(error):
-                    raise
-                self._rejected_bases.update((id, own) for own in own_ids.values())
-                raise _StreamsRejected(f"{error}. Refresh again, which then compares the files instead") from error
-            await self.decide(id)
-            await self.finish(id, requestor)
+            await self._replace_files(id, intent, receive, requestor)
 
     async def stage(self, id: str, stage: str, source: FilesSource, requestor: str, trigger: str) -> Volume:
         """Receive an instance's new files, as a step of a saga that holds its lock. `finish` must follow.
@@ -374,7 +366,13 @@ class Refreshes:
             await self._reserve(id, key, snapshot, requestor)
         with interruptible():
             async with source.streams(intent.gained.values(), source_base) as (listed, fetch):
-                await self._storage.streams.receive(instance.pool, volumes, listed, fetch, validate, ids, base)
+                try:
+                    await self._storage.streams.receive(instance.pool, volumes, listed, fetch, validate, ids, base)
+                except DriverError as error:
+                    if is_lack_of_space(error):
+                        raise
+                    self._rejected_bases.update((id, snapshot) for snapshot in ids.values())
+                    raise _StreamsRejected(f"{error}. Refresh again, which then compares the files instead") from error
             if layout_of(instance.type).has_disk:
                 await keep_disk_attribute(driver, root_volume(instance), volumes[""])
 
