@@ -3,6 +3,7 @@
 The streams start from the copies that both members have, so their cost does not grow with the size of the volumes.
 """
 
+import math
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
@@ -15,7 +16,7 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError, TooLarge, Unavailable, error_message
 from lxdnode.node.failover.diverged import IDLE_TIMEOUT
-from lxdnode.node.failover.intake import Arrival, Intake, max_size
+from lxdnode.node.failover.intake import Arrival, Delivery, Intake, max_size
 from lxdnode.node.failover.replication import SENT, Replication, replicas_in
 from lxdnode.node.failover.standby import RECEIVED
 from lxdnode.node.machinery.trio_util import run_until
@@ -74,7 +75,7 @@ class Differences:
         replicas = replicas_in(self._storage, volume.pool)
         limit = await max_size(self._node.store.view(), volume.id, replicas, set_name, parent)
         driver = self._storage.driver(volume.pool)
-        arrival = Arrival(driver, replicas, set_name, Copy(volume, name), parent, limit, keeps_reserve=False)
+        arrival = Arrival(driver, replicas, set_name, Copy(volume, name), parent, limit, Delivery(math.inf))
         with trio.move_on_after(IDLE_TIMEOUT) as idle:
             async with self._node.peers.exchange(member, "GET", url) as exchange:
                 if exchange.status != 200:

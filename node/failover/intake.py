@@ -51,6 +51,26 @@ async def max_size(view: View, id: str, replicas: Replicas, set_name: str, name:
 
 
 @dataclass
+class Delivery:
+    """All streams of one transfer.
+
+    Attributes:
+        reserve_allowance: How many of their first bytes may go into a pool's reserve.
+        received: Their bytes so far.
+    """
+
+    reserve_allowance: float
+    received: int = 0
+
+    def floor(self, space: Space) -> float:
+        """Return the bytes that the rest of the transfer must leave free in a pool. It never fills one completely."""
+        if self.received <= self.reserve_allowance:
+            return space.minimum
+        margin = space.reserve * _MARGIN
+        return space.reserve + (margin if self.received > margin / 4 else 0)
+
+
+@dataclass
 class Arrival:
     """One copy that is being received.
 
@@ -59,8 +79,7 @@ class Arrival:
         set_name: That of its set in `replicas`.
         parent: The name of the copy from which its stream starts, or "".
         max_size: The bytes that it may take, or 0 for any number.
-        keeps_reserve: False if it may use the reserve, because its instance is about to run in the pool, or because it
-            replaces a larger copy. It never fills the pool completely.
+        delivery: The transfer that it is a part of.
         received: The bytes of its stream so far.
     """
 
@@ -70,15 +89,8 @@ class Arrival:
     copy: Copy
     parent: str
     max_size: int
-    keeps_reserve: bool
+    delivery: Delivery
     received: int = field(default=0, init=False)
-
-    def floor(self, space: Space) -> float:
-        """Return the bytes that the rest of the stream must leave free in the pool."""
-        if not self.keeps_reserve:
-            return space.minimum
-        margin = space.reserve * _MARGIN
-        return space.reserve + (margin if self.received > margin / 4 else 0)
 
 
 class Intake:
@@ -100,6 +112,7 @@ class Intake:
         next_size_check = arrival.max_size or math.inf
         async for chunk in chunks:
             arrival.received += len(chunk)
+            arrival.delivery.received += len(chunk)
             await self._check_room(arrival)
             self._unflushed[pool] += len(chunk)
             if arrival.received > next_size_check:  # The pool may compress the data, so only its growth tells.
@@ -113,13 +126,13 @@ class Intake:
         space = self._spaces[pool]
         unflushed = self._unflushed[pool]
         # Each byte counts twice, for its metadata and for what the instances in the pool write meanwhile.
-        if space.free - 2 * unflushed > arrival.floor(space) and unflushed < _MAX_UNMEASURED:
+        if space.free - 2 * unflushed > arrival.delivery.floor(space) and unflushed < _MAX_UNMEASURED:
             return
         await arrival.replicas.flush()
         space = await arrival.driver.space()
         self._spaces[pool] = space
         self._unflushed[pool] = max(self._unflushed[pool] - unflushed, 0)
-        if space.free <= arrival.floor(space) + _MIN_UNMEASURED:
+        if space.free <= arrival.delivery.floor(space) + _MIN_UNMEASURED:
             raise NoSpace(pool)
 
     async def check_size(self, arrival: Arrival) -> None:

@@ -5,6 +5,7 @@ volume as the parent of the next stream, and to tell whether the volume has chan
 """
 
 import math
+import sys
 import time
 import uuid
 from collections import Counter, defaultdict
@@ -71,10 +72,12 @@ _REPORTED_FAILURES = 2
 """The number of a group's replications that must fail in a row to end its status `Protected`, unless one is refused."""
 _PAUSE_FACTOR, _MAX_PAUSE = 10, 3600.0
 """A refused transfer is repeated after this many times its duration, but after at most that many seconds."""
-_TRY_OTHERS_AFTER = 300.0
-"""Seconds after which a member that had no room is tried again, if no other has any. The data may have shrunk."""
-_TOLERATED_GROWTH = 1.01
-"""Factor by which volumes may have grown for a transfer that deletes some of their snapshots to count as smaller."""
+_FIRST_EXCLUSION, _LAST_EXCLUSION = 300.0, 86400.0
+"""Seconds after which a member that had no room is tried again if no other has any, because the data may have shrunk.
+Each further refusal doubles that time.
+"""
+_SNAPSHOT_SHARE = 0.01
+"""The share of a group's size that deleting some of its snapshots is assumed to free."""
 _CONFLICTS = (Effect.REPLACES_FILES, Effect.SNAPSHOTS)
 """Actions with these effects abort the transfer, which ZFS would wait for."""
 
@@ -107,14 +110,15 @@ class ReplicaRequest(msgspec.Struct):
         parents: The names of the copies that it must fetch, each with the name of its parent or "". Without any, it
             only checks that it could start the replicas.
         max_sizes: By volume ID, the bytes that each copy may take, or 0 for any number.
-        may_use_reserve: The group is about to run on the standby, or the new replicas are smaller than the old ones.
+        reserve_allowance: The bytes that may go into the reserve of the standby's pools: any number if the group is
+            about to run there, or else as many as the transfer will free.
     """
 
     transfer: Transfer
     replicas: dict[str, Replica]
     parents: dict[str, str]
     max_sizes: dict[str, int] = {}
-    may_use_reserve: bool = False
+    reserve_allowance: int = 0
 
     @property
     def taken_at(self) -> float:
@@ -128,12 +132,14 @@ class _Shortage:
 
     Attributes:
         free: Its free bytes before that transfer.
-        until: When that stops ruling the pool out for lack of a better one, on trio's clock.
+        at: When it refused, on trio's clock.
+        exclusion: The seconds for which that rules the pool out even for lack of a better one.
     """
 
     pool: str
     free: int
-    until: float
+    at: float
+    exclusion: float
 
 
 @dataclass
@@ -163,13 +169,6 @@ class _Progress:
     refusal: _Refused | None = None
     retry_at: float = 0.0
     lacking_room: dict[int, _Shortage] = field(default_factory=dict)
-
-    @property
-    def problem(self) -> freshness.Problem | None:
-        """What the other members are told about failures, or None."""
-        if self.refusal:
-            return self.refusal.problem
-        return freshness.Problem("error") if self.failures >= _REPORTED_FAILURES else None
 
     def succeed(self) -> None:
         """Note that the replicas have been found or made current."""
@@ -254,8 +253,15 @@ class Replication:
             confirmed |= progress.confirmed
             if progress.duration > progress.interval:
                 durations[id] = math.ceil(progress.duration)
-        problems = {id: problem for id, progress in self._progress.items() if (problem := progress.problem)}
+        problems = {id: problem for id, progress in self._progress.items() if (problem := self._problem(progress))}
         return msgspec.msgpack.encode(freshness.Report(since, confirmed, durations, problems))
+
+    def _problem(self, progress: _Progress) -> freshness.Problem | None:
+        """Return what the other members are told about a group's failures. A lack of room ends with new space."""
+        problem = progress.refusal.problem if progress.refusal else None
+        if problem and (problem.cause == "too large" or problem.member in self._refusing(progress)):
+            return problem
+        return freshness.Problem("error") if progress.failures >= _REPORTED_FAILURES else None
 
     def forget_progress(self, id: str) -> None:
         """Stop reporting on an instance that is no longer the first of a replicated group."""
@@ -320,7 +326,8 @@ class Replication:
         refusing = self._refusing(self._progress[group[0].id])
         standby = choose_standby(node, group, leading, refusing)
         if standby in refusing or full_pools.pool_without_room(group, node.members, standby):
-            recent = [member for member, shortage in refusing.items() if shortage.until > trio.current_time()]
+            now = trio.current_time()
+            recent = [member for member, shortage in refusing.items() if now < shortage.at + shortage.exclusion]
             return choose_standby(node, group, leading, recent)
         return standby
 
@@ -458,7 +465,9 @@ class Replication:
             if refusal.problem.cause == "no room":
                 pool = refusal.problem.detail
                 free = spaces[pool].free if pool in spaces else 0
-                progress.lacking_room[standby] = _Shortage(pool, free, max(progress.retry_at, now + _TRY_OTHERS_AFTER))
+                earlier = progress.lacking_room.get(standby)
+                exclusion = max(2 * earlier.exclusion if earlier else _FIRST_EXCLUSION, progress.retry_at - now)
+                progress.lacking_room[standby] = _Shortage(pool, free, now, min(exclusion, _LAST_EXCLUSION))
             raise
         if request.parents:
             progress.lacking_room.pop(standby, None)
@@ -561,12 +570,18 @@ class Replication:
         for id, own in copies.items():
             stored = replicas_in(self._storage, own[-1].volume.pool)
             max_sizes[id] = await max_size(self._node.store.view(), id, stored, SENT + id, own[-1].name)
-        was_refused = transfer.standby in self._progress[transfer.instances[0]].lacking_room
+        allowance = await self._reserve_allowance(transfer, replicas, previous)
+        return ReplicaRequest(transfer, replicas, parents, max_sizes, allowance)
+
+    async def _reserve_allowance(
+        self, transfer: Transfer, new: Mapping[str, Replica], old: Mapping[str, Replica]
+    ) -> int:
         handover = pending_handover(self._node.store.view(), transfer.instances[0])
         # A group that leaves a full pool by itself may be the one that has filled it.
-        may_use_reserve = self._is_leaving(transfer) and not (handover and handover.full_pool)
-        may_use_reserve = may_use_reserve or (was_refused and await self._are_smaller(replicas, previous))
-        return ReplicaRequest(transfer, replicas, parents, max_sizes, may_use_reserve)
+        if self._is_leaving(transfer) and not (handover and handover.full_pool):
+            return sys.maxsize
+        was_refused = transfer.standby in self._progress[transfer.instances[0]].lacking_room
+        return await self._freed_by(new, old) if was_refused else 0
 
     def _is_leaving(self, transfer: Transfer) -> bool:
         """Return whether a transfer prepares a move, a handover, or the handover at this host's shutdown."""
@@ -574,21 +589,22 @@ class Replication:
         handover = pending_handover(node.store.view(), transfer.instances[0])
         return bool(transfer.move or handover or node.shutdown.is_set())
 
-    async def _are_smaller(self, new: Mapping[str, Replica], old: Mapping[str, Replica]) -> bool:
-        """Return whether captured replicas would take less space than the recorded ones. Both are by volume ID.
+    async def _freed_by(self, new: Mapping[str, Replica], old: Mapping[str, Replica]) -> int:
+        """Estimate how many bytes less captured replicas would take than the recorded ones. Both are by volume ID.
 
         Without this, deleting files could not help if all pools are short of space: the old copies keep those files.
         """
         old_names = {copy.name for replica in old.values() for copy in replica.copies[:-1]}
         new_names = {copy.name for replica in new.values() for copy in replica.copies[:-1]}
         if not (new_names <= old_names and all(replica.copies for replica in old.values())):
-            return False
+            return 0
         try:
             new_size = await self._size(new)
             old_size = await self._size(old)
         except DriverError:  # A parent is missing, so the transfer is a complete one.
-            return False
-        return new_size < old_size * (_TOLERATED_GROWTH if new_names < old_names else 1)
+            return 0
+        in_snapshots = int(old_size * _SNAPSHOT_SHARE) if new_names < old_names else 0
+        return max(old_size + in_snapshots - new_size, 0)
 
     async def _size(self, replicas: Mapping[str, Replica]) -> int:
         """Return the bytes of the files in this member's copies of some volumes, without their snapshots."""

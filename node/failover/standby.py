@@ -16,7 +16,7 @@ from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
 from lxdnode.node.errors import NodeError, NoSpace, PreconditionFailed, Unavailable, error_message
 from lxdnode.node.failover import db, replica_db
-from lxdnode.node.failover.intake import Arrival, Intake
+from lxdnode.node.failover.intake import Arrival, Delivery, Intake
 from lxdnode.node.failover.replication import PATH, SENT, ReplicaRequest, pools_of, prune_all, prune_set, replicas_in
 from lxdnode.node.history.queries import REPLICATION
 from lxdnode.node.instances import intents
@@ -69,9 +69,10 @@ class Standby:
         transfer = request.transfer
 
         async def fetch_all() -> bool:
+            delivery = Delivery(request.reserve_allowance)
             for id, replica in request.replicas.items():
                 for copy in (copy for copy in replica.copies if copy.name in request.parents):
-                    await self._fetch(request, id, copy)
+                    await self._fetch(request, id, copy, delivery)
             return True
 
         def is_lost() -> bool:
@@ -157,13 +158,12 @@ class Standby:
                 return volume
         return None
 
-    async def _fetch(self, request: ReplicaRequest, id: str, copy: Copy) -> None:
+    async def _fetch(self, request: ReplicaRequest, id: str, copy: Copy, delivery: Delivery) -> None:
         pool = copy.volume.pool
         parent = request.parents[copy.name]
         replicas = replicas_in(self._storage, pool)
-        keeps_reserve = not request.may_use_reserve
         max_size = request.max_sizes.get(id, 0)
-        arrival = Arrival(self._storage.driver(pool), replicas, RECEIVED + id, copy, parent, max_size, keeps_reserve)
+        arrival = Arrival(self._storage.driver(pool), replicas, RECEIVED + id, copy, parent, max_size, delivery)
         url = f"{PATH}/{id}?copy={copy.name}"
         async with self._node.peers.exchange(request.transfer.owner, "GET", url) as exchange:
             if exchange.status != 200:

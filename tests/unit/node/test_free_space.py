@@ -13,7 +13,7 @@ from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.usage import Space
 from lxdnode.node.errors import NodeError, NoSpace, TooLarge, Unavailable
 from lxdnode.node.failover.full_pools import Situation
-from lxdnode.node.failover.intake import Arrival, Intake
+from lxdnode.node.failover.intake import Arrival, Delivery, Intake
 from lxdnode.node.failover.standby_choice import choose_standby, roomiest
 from lxdnode.node.instances.config.volatile import merge_update
 from lxdnode.node.instances.placement.placement import space_shortage
@@ -176,7 +176,8 @@ class Pool:
 
         copy = Copy(VolumeRef("id", "pool", Kind.CUSTOM, "data"), name)
         pool: MagicMock = MagicMock(wraps=self, pool=self.pool)
-        arrival = Arrival(pool, pool, "set", copy, parent, limits.get("max_size", 0) * MIB, "moves" not in limits)
+        delivery = Delivery(limits.get("allowance", 0) * MIB, limits.get("earlier", 0) * MIB)
+        arrival = Arrival(pool, pool, "set", copy, parent, limits.get("max_size", 0) * MIB, delivery)
         async with aclosing(stream()) as chunks:
             async for chunk in intake.watch(arrival, chunks):
                 self.free -= int(len(chunk) * self._share)
@@ -189,8 +190,10 @@ class Pool:
         (Pool(500), {}, None, 300),
         (Pool(250), {}, NoSpace, 112),
         (Pool(90), {}, NoSpace, 90),
-        (Pool(250), {"moves": True}, None, 50),
-        (Pool(200), {"moves": True}, NoSpace, 32),
+        (Pool(250), {"allowance": 1000}, None, 50),
+        (Pool(200), {"allowance": 1000}, NoSpace, 32),
+        (Pool(95), {"allowance": 5}, NoSpace, 90),
+        (Pool(110), {"earlier": 50}, NoSpace, 110),
         (Pool(500), {"max_size": 80}, TooLarge, 405),
         (Pool(500, share=0.25), {"max_size": 80}, None, 450),
     ],
