@@ -23,6 +23,7 @@ from lxdnode.node.http.client import pin
 from lxdnode.node.http.operation_websockets import OperationWebsockets
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.lifecycle.creation import new_id
+from lxdnode.node.instances.volumes.source import RemoteCopySource
 from lxdnode.node.members.db import find_member, is_clustered
 from lxdnode.node.migration_protocol.dial import connect_member_operation, connect_operation
 from lxdnode.node.migration_protocol.session import (
@@ -135,10 +136,15 @@ async def _push(request: ApiRequest, description: str, resources: Resources, wor
     return answer(started)
 
 
-async def receive_instance(request: ApiRequest, source: Source, wanted: instance_db.InstanceSpec) -> Response:
+async def receive_instance(
+    request: ApiRequest, source: Source, wanted: instance_db.InstanceSpec, copied: RemoteCopySource | None
+) -> Response:
     """Start the operation that creates an instance from a migration, and return its 202 response.
 
     In push mode, the instance's record is created before the response is sent.
+
+    Args:
+        copied: The source, if it is on another member of this cluster.
     """
     if not wanted.architecture:
         raise Invalid("Architecture isn't supported: ")
@@ -163,7 +169,9 @@ async def receive_instance(request: ApiRequest, source: Source, wanted: instance
 
     async def work(operation: Operation, sockets: MigrationSockets, report: ProgressCallback) -> None:
         try:
-            await receive(wanted, sockets, operation.id, requestor, report, reserved.set, live, stored, is_admin)
+            await receive(
+                wanted, sockets, operation.id, requestor, report, reserved.set, live, stored, is_admin, copied
+            )
         finally:
             reserved.set()
 

@@ -186,7 +186,8 @@ async def create_instance(request: ApiRequest) -> Response:
     if body.source.type == "migration" or isinstance(origin, source.RemoteCopySource):
         if body.start:  # A migrated instance that was running is started.
             wanted = replace(wanted, config={**wanted.config, "volatile.last_state.power": "RUNNING"})
-        return await receive_instance(request, body.source, wanted)
+        copied = origin if isinstance(origin, source.RemoteCopySource) else None
+        return await receive_instance(request, body.source, wanted, copied)
     if isinstance(origin, source.RemoteImageSource):
         origin = _for_caller(request, origin)
     parts, requestor = request.services, request.caller.author

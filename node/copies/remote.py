@@ -29,7 +29,7 @@ from lxdnode.node.instances.locking import locked
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.instances.volumes.migration_sink import FINAL, InstanceSink
-from lxdnode.node.instances.volumes.source import MigrationSource
+from lxdnode.node.instances.volumes.source import MigrationSource, RemoteCopySource
 from lxdnode.node.instances.volumes.volume_layout import layout_of, root_volume
 from lxdnode.node.machinery.locks import Action
 from lxdnode.node.migration_protocol import messages
@@ -113,12 +113,14 @@ class RemoteCopies:
         live_migration: bool,
         with_checkpoints: bool,
         is_admin: bool = False,
+        copied: RemoteCopySource | None = None,
     ) -> None:
         """Create an instance from an incoming migration, and start it if it was moved while running.
 
         Args:
             on_reserved: Called once the instance's name is reserved.
             live_migration: Accept a live migration if the source instance is running.
+            copied: The source, if it is on another member of this cluster.
             with_checkpoints: Accept the checkpoints of stateful snapshots.
         """
         id = str(uuid.uuid4())
@@ -136,7 +138,7 @@ class RemoteCopies:
             is_admin,
         )
         with self._instances.transfers.incoming(id):
-            await self._instances.create(id, wanted, MigrationSource(sink=sink), operation, requestor)
+            await self._instances.create(id, wanted, MigrationSource(sink=sink, copied=copied), operation, requestor)
         if sink.is_live:
             await self._resume(id, sink, requestor)
             return

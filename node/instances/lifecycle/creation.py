@@ -384,7 +384,7 @@ def _copy_source(view: View, node: Node, project: str, request: CreateRequestSou
     _, is_snapshot, snapshot = request.source.partition("/")
     instance = snapshot_db.as_instance(view, id, snapshot_db.find(view, id, snapshot)[1]) if is_snapshot else owner
     if owner.record.member != node.member:
-        return RemoteCopySource(**_inherited(instance, request))
+        return RemoteCopySource(id="" if is_snapshot else id, **_inherited(instance, request))
     if is_snapshot:
         return SnapshotSource(id=id, record=owner.record, snapshot=snapshot, **_inherited(instance, request))
     with_snapshots = not (request.container_only or request.instance_only)

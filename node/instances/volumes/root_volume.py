@@ -129,6 +129,8 @@ class RootVolumes:
                     )
             case source.MigrationSource():
                 await origin.sink.fill(pool, name, size)
+                if origin.copied:
+                    origin.copied.check_unchanged(self._node.store.view())
             case source.BackupSource():
                 await self._unpack(pool, name, size, origin)
             case source.FilesSource():
@@ -147,7 +149,7 @@ class RootVolumes:
         snapshots = [snapshot.name for snapshot in origin.snapshots]
         async with locked(self._node, origin.id, Action.COPY) as copied:
             intents.check_no_pending_shift(self._node.local_state, origin.id)
-            origin.check_unchanged(expand(self._node.store.view(), origin.id))
+            origin.check_unchanged(self._node.store.view())
             freeze = None if origin.allow_inconsistent else freezer_for(self._runner.live(origin.id))
             await self._storage.copy_instance(pool, name, copied, snapshots, size, freeze)
 

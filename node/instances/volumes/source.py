@@ -8,9 +8,11 @@ from lxdnode.drivers.storage.stream_format import Subvolume
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.instances.volumes.migration_sink import InstanceSink
 from lxdnode.node.records.images import Remote
-from lxdnode.node.records.instances import Expanded, Instance, Snapshot
+from lxdnode.node.records.instances import INSTANCES, Expanded, Instance, Snapshot, expand
 from lxdnode.node.storage.transfer import Source, Validate
-from lxdnode.node.store.tables import DEFAULT_PROJECT
+from lxdnode.node.store.tables import DEFAULT_PROJECT, View
+
+_BASE_IMAGE = "volatile.base_image"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -85,16 +87,26 @@ class CopySource(InstanceSource):
     with_snapshots: bool = True
     allow_inconsistent: bool = False
 
-    def check_unchanged(self, instance: Expanded) -> None:
+    def check_unchanged(self, view: View) -> None:
         """Raise NodeError if the locked source has got other files since the request, which its `config` describes."""
-        for key, default in (("volatile.base_image", ""), ("volatile.last_state.idmap", "[]")):
-            if (self.config.get(key) or default) != (instance.local.get(key) or default):
-                raise NodeError(f'The image or the ID map of "{instance.name}" has changed during the copy. Try again')
+        _check_key(self.config, expand(view, self.id), _BASE_IMAGE)
+        _check_key(self.config, expand(view, self.id), "volatile.last_state.idmap", default="[]")
 
 
 @dataclass(frozen=True, kw_only=True)
 class RemoteCopySource(InstanceSource):
-    """Instance source: an instance or snapshot on another member, transferred with the migration protocol."""
+    """Instance source: an instance or snapshot on another member, transferred with the migration protocol.
+
+    Attributes:
+        id: ID of the instance, or "" for a snapshot.
+    """
+
+    id: str = ""
+
+    def check_unchanged(self, view: View) -> None:
+        """Like `CopySource.check_unchanged`. The ID map needs no check, because it arrives with the files."""
+        if view.get(INSTANCES, self.id):
+            _check_key(self.config, expand(view, self.id), _BASE_IMAGE)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -131,6 +143,12 @@ class FilesSource(InstanceSource):
 
 @dataclass(frozen=True, kw_only=True)
 class MigrationSource(InstanceSource):
-    """Instance source: an incoming migration from another server."""
+    """Instance source: an incoming migration from another server, or from the instance `copied` on another member."""
 
     sink: InstanceSink
+    copied: RemoteCopySource | None = None
+
+
+def _check_key(config: dict[str, str], instance: Expanded, key: str, default: str = "") -> None:
+    if (config.get(key) or default) != (instance.local.get(key) or default):
+        raise NodeError(f'The image or the ID map of "{instance.name}" has changed during the copy. Try again')
