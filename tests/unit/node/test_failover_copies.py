@@ -252,7 +252,7 @@ async def test_data_is_kept_if_a_later_failover_starts_an_older_copy(
 async def test_data_is_kept_if_an_older_copy_starts_during_the_comparison(
     cluster: Database, first: ReturningMember
 ) -> None:
-    def compare(*_arguments: object) -> bool:
+    def compare(*_arguments: object, **_options: bool) -> bool:
         cluster.fail_over(3, copy=OLD_REPLICA)
         return True
 
