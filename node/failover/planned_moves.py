@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from functools import partial
 
 import structlog
@@ -10,11 +11,12 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.node.errors import NodeError, Unavailable, error_message
 from lxdnode.node.failover import replica_db
-from lxdnode.node.failover.replication import SENT, Replication, all_replicas, replicas_in
+from lxdnode.node.failover.replication import SENT, Replication, all_replicas, prune_all, replicas_in
 from lxdnode.node.failover.standby import RECEIVED, keep_as_replica
 from lxdnode.node.history.queries import REPLICATION
 from lxdnode.node.records.failover import REPLICAS, Replica, replicas_of, set_replica
 from lxdnode.node.state import Node
+from lxdnode.node.storage import deletions
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.retirement import original_of
 from lxdnode.node.store.tables import Tx
@@ -81,6 +83,8 @@ class PlannedMoves:
                     await replicas.rename(RECEIVED + id, SENT + id)
             except (DriverError, OSError) as error:
                 logger.warning("the next replication will be a full copy", id=id, error=error_message(error))
+                with suppress(DriverError, OSError):  # No record names the set, so nothing else would delete it.
+                    await prune_all(self._storage, RECEIVED + id, deletions.Scratch())
 
     async def left(self, id: str) -> bool:
         node = self._node
