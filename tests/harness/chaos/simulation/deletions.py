@@ -51,7 +51,8 @@ def _file_names(markers: Markers) -> set[str]:
 def _holdings(model: Model) -> set[tuple[int | str, str]]:
     """Return the markers of a model, each with the ID of its item or the name of its diverged data."""
     in_items = {(item.id, marker) for item in model.items for marker in _file_names(item.all_markers)}
-    return {*in_items, *((entry.name, marker) for entry in model.diverged for marker in _file_names(entry.data))}
+    diverged = (entry for entry in model.diverged if entry.member != model.removed)  # A forced removal gives it up.
+    return {*in_items, *((entry.name, marker) for entry in diverged for marker in _file_names(entry.data))}
 
 
 def _is_unfinished_transfer(directory: str) -> bool:
