@@ -14,7 +14,6 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, as
 from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
-from typing import Any
 
 import msgspec
 import structlog
@@ -30,7 +29,8 @@ from lxdnode.node.failover.change_detection import ChangeDetector
 from lxdnode.node.failover.intake import max_size
 from lxdnode.node.failover.replica_db import Transfer
 from lxdnode.node.failover.standby_choice import choose_standby
-from lxdnode.node.http.connection import ConnectionBroken, HttpResponse
+from lxdnode.node.failover.transfer_failures import Refused, TransferFailures, check_not_refused
+from lxdnode.node.http.connection import ConnectionBroken
 from lxdnode.node.instances import failover_policy, intents
 from lxdnode.node.instances.lifecycle.inflight import Sender
 from lxdnode.node.instances.running.freeze import freezer_for
@@ -41,7 +41,6 @@ from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.members.db import name_of
 from lxdnode.node.operations import turns
 from lxdnode.node.operations.cancellation import interruptible
-from lxdnode.node.projects.keys import REPLICA_SIZE_RATIO
 from lxdnode.node.records.failover import (
     REPLICAS,
     Copy,
@@ -68,14 +67,6 @@ _VERIFY_AFTER = 300.0
 """Seconds after which the standby of an unchanged instance is asked whether it could still start the replica."""
 _MAX_REJECTIONS = 2
 """The number of a volume's increments that a standby may reject in a row, before it gets the whole volume."""
-_REPORTED_FAILURES = 2
-"""The number of a group's replications that must fail in a row to end its status `Protected`, unless one is refused."""
-_PAUSE_FACTOR, _MAX_PAUSE = 10, 3600.0
-"""A refused transfer is repeated after this many times its duration, but after at most that many seconds."""
-_FIRST_EXCLUSION, _LAST_EXCLUSION = 300.0, 86400.0
-"""Seconds after which a member that had no room is tried again if no other has any, because the data may have shrunk.
-Each further refusal doubles that time.
-"""
 _SNAPSHOT_SHARE = 0.01
 """The share of a group's size that deleting some of its snapshots is assumed to free."""
 _CONFLICTS = (Effect.REPLACES_FILES, Effect.SNAPSHOTS)
@@ -92,14 +83,6 @@ class _Rejected(NodeError):
     def __init__(self, volume: str, message: str) -> None:
         super().__init__(message)
         self.volume = volume
-
-
-class _Refused(NodeError):
-    """The standby has stopped a transfer because of its size."""
-
-    def __init__(self, problem: freshness.Problem, message: str) -> None:
-        super().__init__(message)
-        self.problem = problem
 
 
 class ReplicaRequest(msgspec.Struct):
@@ -126,22 +109,6 @@ class ReplicaRequest(msgspec.Struct):
         return min(replica.taken_at for replica in self.replicas.values())
 
 
-@dataclass(frozen=True)
-class _Shortage:
-    """A pool that had no room for a transfer.
-
-    Attributes:
-        free: Its free bytes before that transfer.
-        at: When it refused, on trio's clock.
-        exclusion: The seconds for which that rules the pool out even for lack of a better one.
-    """
-
-    pool: str
-    free: int
-    at: float
-    exclusion: float
-
-
 @dataclass
 class _Progress:
     """What this daemon process knows about a group's replication beyond the database.
@@ -153,10 +120,6 @@ class _Progress:
         started: When the running replication began, on trio's clock, or infinity.
         verified: When the standby last confirmed that it has the replicas, on trio's clock.
         duration: As in `freshness.Report`, whatever its length.
-        failures: The number of the latest replications that have failed in a row.
-        refusal: The error of the latest transfer, if the standby has refused it.
-        retry_at: When that transfer is worth repeating although nothing has changed, on trio's clock.
-        lacking_room: The members that have had no room for their last transfer, by ID.
     """
 
     confirmed: dict[bytes, int] = field(default_factory=dict)
@@ -165,15 +128,7 @@ class _Progress:
     started: float = math.inf
     verified: float = -math.inf
     duration: float = 0.0
-    failures: int = 0
-    refusal: _Refused | None = None
-    retry_at: float = 0.0
-    lacking_room: dict[int, _Shortage] = field(default_factory=dict)
-
-    def succeed(self) -> None:
-        """Note that the replicas have been found or made current."""
-        self.failures = 0
-        self.refusal = None
+    failures: TransferFailures = field(default_factory=TransferFailures)
 
 
 @dataclass
@@ -253,15 +208,11 @@ class Replication:
             confirmed |= progress.confirmed
             if progress.duration > progress.interval:
                 durations[id] = math.ceil(progress.duration)
-        problems = {id: problem for id, progress in self._progress.items() if (problem := self._problem(progress))}
+        members = self._node.members
+        problems = {
+            id: problem for id, progress in self._progress.items() if (problem := progress.failures.problem(members))
+        }
         return msgspec.msgpack.encode(freshness.Report(since, confirmed, durations, problems))
-
-    def _problem(self, progress: _Progress) -> freshness.Problem | None:
-        """Return what the other members are told about a group's failures. A lack of room ends with new space."""
-        problem = progress.refusal.problem if progress.refusal else None
-        if problem and (problem.cause == "too large" or problem.member in self._refusing(progress)):
-            return problem
-        return freshness.Problem("error") if progress.failures >= _REPORTED_FAILURES else None
 
     def forget_progress(self, id: str) -> None:
         """Stop reporting on an instance that is no longer the first of a replicated group."""
@@ -289,9 +240,9 @@ class Replication:
         except (Unavailable, Interrupted):  # The status has its own words for an offline standby.
             raise
         except (NodeError, DriverError, OSError):
-            progress.failures += 1
+            progress.failures.note_failure()
             raise
-        progress.succeed()
+        progress.failures.note_success()
 
     async def _refresh(self, id: str, group: list[Expanded], progress: _Progress) -> None:
         view = self._node.store.view()
@@ -309,7 +260,7 @@ class Replication:
             progress.outdated = keys  # The retries for an offline standby need not ask again.
             is_incomplete = True
         if is_incomplete:
-            self._check_worth_repeating(group, leading, progress)
+            self._check_worth_repeating(group, leading, progress.failures)
             await self.replicate(id)
             return
         progress.confirmed = dict.fromkeys(keys, int(now))
@@ -323,30 +274,20 @@ class Replication:
     def _choose_standby(self, group: Sequence[Expanded], leading: str) -> int:
         """Choose a standby that has not refused a group. If there is none, consider only the recent refusals."""
         node = self._node
-        refusing = self._refusing(self._progress[group[0].id])
+        failures = self._progress[group[0].id].failures
+        refusing = failures.refusing(node.members)
         standby = choose_standby(node, group, leading, refusing)
         if standby in refusing or full_pools.pool_without_room(group, node.members, standby):
-            now = trio.current_time()
-            recent = [member for member, shortage in refusing.items() if now < shortage.at + shortage.exclusion]
-            return choose_standby(node, group, leading, recent)
+            return choose_standby(node, group, leading, failures.excluded(node.members, trio.current_time()))
         return standby
 
-    def _refusing(self, progress: _Progress) -> dict[int, _Shortage]:
-        """Return the entries of `lacking_room` whose members have gained no space since."""
-        refusing = {}
-        for member, shortage in progress.lacking_room.items():
-            space = self._node.members.pool_space(member).get(shortage.pool)
-            if space is None or space.free <= shortage.free + space.reserve // 4:
-                refusing[member] = shortage
-        return refusing
-
-    def _check_worth_repeating(self, group: Sequence[Expanded], leading: str, progress: _Progress) -> None:
+    def _check_worth_repeating(self, group: Sequence[Expanded], leading: str, failures: TransferFailures) -> None:
         """Raise the refusal of a group's last transfer, if another one would probably load the network in vain."""
-        if progress.refusal is None or trio.current_time() >= progress.retry_at:
+        if (refusal := failures.recent_refusal(trio.current_time())) is None:
             return
-        is_too_large = progress.refusal.problem.cause == "too large"
-        if is_too_large or self._choose_standby(group, leading) in self._refusing(progress):
-            raise NodeError(str(progress.refusal))
+        is_too_large = refusal.problem.cause == "too large"
+        if is_too_large or self._choose_standby(group, leading) in failures.refusing(self._node.members):
+            raise NodeError(str(refusal))
 
     def _have_all_parts(self, view: View, replicas: Mapping[str, Replica]) -> bool:
         """Return whether replicas, by volume ID, are current, and have exactly the present snapshots and names."""
@@ -403,7 +344,7 @@ class Replication:
                         project = expand(node.store.view(), id).project
                         async with self._queue.turn(project, is_tenant=turns.is_tenant(node.store.view(), project)):
                             taken_at = await turns.restartable(attempt)
-                        progress.succeed()
+                        progress.failures.note_success()
                         progress.verified = trio.current_time()
                         progress.duration = progress.verified - progress.started
                         return taken_at
@@ -453,24 +394,16 @@ class Replication:
     async def _request_noting_refusal(self, request: ReplicaRequest) -> None:
         """Like `_request`, but remember a refusal for the status and for the next choice of a standby."""
         standby = request.transfer.standby
-        progress = self._progress[request.transfer.instances[0]]
+        failures = self._progress[request.transfer.instances[0]].failures
         spaces = self._node.members.pool_space(standby)
         started = trio.current_time()
         try:
             await self._request(request)
-        except _Refused as refusal:
-            now = trio.current_time()
-            progress.refusal = _Refused(refusal.problem, str(refusal))  # This keeps no traceback alive.
-            progress.retry_at = now + min((now - started) * _PAUSE_FACTOR, _MAX_PAUSE)
-            if refusal.problem.cause == "no room":
-                pool = refusal.problem.detail
-                free = spaces[pool].free if pool in spaces else 0
-                earlier = progress.lacking_room.get(standby)
-                exclusion = max(2 * earlier.exclusion if earlier else _FIRST_EXCLUSION, progress.retry_at - now)
-                progress.lacking_room[standby] = _Shortage(pool, free, now, min(exclusion, _LAST_EXCLUSION))
+        except Refused as refusal:
+            failures.note_refusal(refusal, spaces, started, trio.current_time())
             raise
         if request.parents:
-            progress.lacking_room.pop(standby, None)
+            failures.note_acceptance(standby)
 
     def _unchanged_group(self, instances: Sequence[str], volumes: list[str]) -> list[Expanded]:
         """Return the instances with some IDs, or raise Interrupted unless they still replicate `volumes`."""
@@ -580,7 +513,7 @@ class Replication:
         # A group that leaves a full pool by itself may be the one that has filled it.
         if self._is_leaving(transfer) and not (handover and handover.full_pool):
             return sys.maxsize
-        was_refused = transfer.standby in self._progress[transfer.instances[0]].lacking_room
+        was_refused = self._progress[transfer.instances[0]].failures.has_lacked_room(transfer.standby)
         return await self._freed_by(new, old) if was_refused else 0
 
     def _is_leaving(self, transfer: Transfer) -> bool:
@@ -663,26 +596,13 @@ class Replication:
                 del self._offers[id]
         if response is None:
             raise Unavailable(lost)
-        if response.status in (HTTPStatus.INSUFFICIENT_STORAGE, HTTPStatus.REQUEST_ENTITY_TOO_LARGE):
-            raise self._refusal(transfer, response)
+        check_not_refused(response, transfer.standby, name_of(self._node.store.view(), transfer.standby))
         try:
             await offer.sender.check(response)
         except NodeError as error:
             if response.status == HTTPStatus.PRECONDITION_FAILED and offer.streamed:
                 raise _Rejected(offer.streamed, str(error)) from None
             raise
-
-    def _refusal(self, transfer: Transfer, response: HttpResponse) -> _Refused:
-        """Return the error for a standby's response that it has no room for a copy, or that the copy is too large."""
-        view = self._node.store.view()
-        detail = response.decode(dict[str, Any])["error"]
-        if response.status == HTTPStatus.INSUFFICIENT_STORAGE:
-            problem = freshness.Problem("no room", transfer.standby, detail)
-            message = f'Storage pool "{detail}" on {name_of(view, transfer.standby)} has no room for the data'
-            return _Refused(problem, f"{message}. Free space there, or choose another member")
-        problem = freshness.Problem("too large", transfer.standby, detail)
-        remedy = f"Delete such files, or have an administrator raise the project's {REPLICA_SIZE_RATIO}"
-        return _Refused(problem, f"Cannot transfer the data, because {detail}. {remedy}")
 
     async def stream(self, id: str, name: str) -> AsyncGenerator[bytes, None]:
         """Yield the stream of a volume's copy that the standby has been asked to fetch."""

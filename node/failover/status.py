@@ -67,7 +67,7 @@ class FailoverStatus(msgspec.Struct):
         group: The other instances that share local volumes with it, and so fail over with it.
         standby: The member that has or receives the replica. It is "" on shared storage.
         unencrypted_pool: A pool that is encrypted on the instance's member, but not on the standby, or "".
-        full_pool: The pool that is full on its member, or else has no room on its standby. Null if there is none.
+        full_pool: The pool that is full on its member, or else has no room on its standby, or null.
         replica_taken_at: When the newest complete replica was last known to have all writes, or null. It advances
             without a transfer while the instance does not change.
         replica_age: Seconds since then: the writes that a failover would lose now.

@@ -12,9 +12,11 @@ from lxdnode.drivers.cpu_work import Origin, origin
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.usage import Space
 from lxdnode.node.errors import NodeError, NoSpace, TooLarge, Unavailable
+from lxdnode.node.failover.freshness import Problem
 from lxdnode.node.failover.full_pools import Situation
 from lxdnode.node.failover.intake import Arrival, Delivery, Intake
 from lxdnode.node.failover.standby_choice import choose_standby, roomiest
+from lxdnode.node.failover.transfer_failures import Refused, TransferFailures
 from lxdnode.node.instances.config.volatile import merge_update
 from lxdnode.node.instances.placement.placement import space_shortage
 from lxdnode.node.members.db import members
@@ -150,6 +152,29 @@ def test_member_is_awaited_only_after_it_has_handed_over(age: int, lost_since: i
 )
 def test_handover_from_a_full_pool(situation: Situation, expected: bool) -> None:
     assert situation.calls_for_handover == expected
+
+
+def test_refusal_lasts_until_the_member_gains_space_and_is_retried_ever_later() -> None:
+    spaces = {"pool": TIGHT}
+    states = MagicMock(pool_space=lambda _member: spaces)
+    failures = TransferFailures()
+    refusal = Refused(Problem("no room", 2, "pool"), "")
+    for at, exclusion in ((2, 300), (1000, 600), (2000, 1200)):
+        failures.note_refusal(refusal, spaces, at - 2, at)
+        assert [failures.excluded(states, at + exclusion + offset) for offset in (-1, 1)] == [{2}, set()]
+    assert [bool(failures.recent_refusal(now)) for now in (2019, 2021)] == [True, False]
+    assert (failures.refusing(states), failures.problem(states)) == ({2}, refusal.problem)
+    spaces["pool"] = ROOMY
+    assert (failures.refusing(states), failures.problem(states)) == (set(), None)
+
+
+def test_second_failure_in_a_row_is_reported() -> None:
+    failures = TransferFailures()
+    problems = []
+    for note in (failures.note_failure, failures.note_failure, failures.note_success):
+        note()
+        problems.append(failures.problem(MagicMock()))
+    assert problems == [None, Problem("error"), None]
 
 
 class Pool:
