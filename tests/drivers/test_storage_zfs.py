@@ -178,6 +178,7 @@ async def test_volume_that_has_filled_the_pool_can_be_deleted_or_restored(tmp_pa
         (path / "shared").write_bytes(data)
         for snapshot in SNAPSHOTS[:2]:
             await pool.copy_volume(C1, snapshot)
+        run("zfs", "set", "refreservation=none", f"{base}/images")  # The ballast alone is larger than this pool.
         run("zfs", "set", "quota=12M", base)
         fill(path / "filler")
         assert number(base, "used") > 12 * MIB, "the pool is not over its limit"

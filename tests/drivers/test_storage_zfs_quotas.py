@@ -46,7 +46,7 @@ async def test_quota_holds_after_origin_and_image_are_deleted(pool: Zfs) -> None
     await pool.delete_volumes([C1, IMAGE])
     assert await pool._list_volumes() == [C2]
     assert number("lxdn-quota/containers/c2", "quota") == SIZE
-    assert number("lxdn-quota/images", "used") < 13 * MIB
+    assert number("lxdn-quota/images", "usedbychildren") < 13 * MIB
     assert 3 * MIB <= (await pool.usage(C2) or 0) < 4 * MIB
     assert_room(pool.path(C2), 5)
     await pool.delete_volume(C2)
