@@ -213,6 +213,9 @@ class Releases:
         await self._node.store.confirm()
         group = self._pending(id, handover)
         await self._node.watermark.advance()
+        # The leader has decided from a report that is a few seconds old.
+        if handover.full_pool and not (await self._storage.driver(handover.full_pool).space()).is_full:
+            raise NodeError(f'Storage pool "{handover.full_pool}" is no longer full')
         if not handover.accepts_loss:
             if any(has_combined_move(self._node.local_state, instance.id) for instance in group):
                 raise instance_busy("move")  # The new member could not undo its earlier steps.
