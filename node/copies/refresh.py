@@ -109,8 +109,8 @@ class Refreshes:
         self._storage = storage
         self._instances = instances
         self.cleanup = Task("refresh-cleanup", self._delete_replaced_files, after=node.ready)
-        self._rejected_bases = set[tuple[str, str]]()
-        """(instance ID, snapshot ID) for the snapshots from which streams have failed. rsync is used instead."""
+        self._rejected_bases: dict[str, str] = {}
+        """By instance ID, the ID of the snapshot from which streams have last failed. rsync is used instead."""
 
     def check_stopped(self, id: str, action: str = "refresh") -> None:
         """Raise Invalid if the instance to refresh or rebuild is running."""
@@ -189,8 +189,10 @@ class Refreshes:
             ids = await source.snapshot_ids(instance.pool)
             names = [snapshot.name for snapshot in existing.values()] if ids else []
             own_ids = await self._storage.streams.snapshot_ids(instance.pool, instance.qualified_name, names)
-            usable = {name: own for name, own in own_ids.items() if (id, own) not in self._rejected_bases}
-            if base := newest_common_snapshot(ids, usable):
+            base = newest_common_snapshot(ids, own_ids)
+            if base and ids[base[0]] == self._rejected_bases.get(id):
+                base = None
+            if base:
                 receive = partial(self._receive_streams, id, instance, intent, source, gained, requestor, ids, *base)
             else:
                 receive = partial(self._receive, id, instance, intent, source, gained, requestor)
@@ -371,7 +373,7 @@ class Refreshes:
                 except DriverError as error:
                     if is_lack_of_space(error):
                         raise
-                    self._rejected_bases.update((id, snapshot) for snapshot in ids.values())
+                    self._rejected_bases[id] = ids[source_base]
                     raise _StreamsRejected(f"{error}. Refresh again, which then compares the files instead") from error
             if layout_of(instance.type).has_disk:
                 await keep_disk_attribute(driver, root_volume(instance), volumes[""])

@@ -195,17 +195,18 @@ def test_refresh_stream_cannot_change_the_previous_copy(
 ) -> None:
     """The stream can reach the parent in its sandbox, which must only be a clone of the common snapshot."""
     server.lxc("copy", guest.name, "copy", "--storage", "fast")
-    server.lxc("snapshot", "copy", "old")
-    common = Snapshot("old", created_at=1, id=subvolumes.own_uuid(fast / "snapshots/copy/old").hex)
-    header = Header(fs=BTRFS, features=frozenset({"delete"}), snapshots=(common,))
-    trees = (fast / "snapshots/copy/old/rootfs", fast / "containers/copy/rootfs")
-    before = [contents(tree) for tree in trees]
     number, top = struct.pack("<Q", 9), str(outside.path).encode()
     in_parent = command(MKFILE, _15=b"../../new/0/rootfs/evil", _3=number)
     for commands, error in (
         ([command(SYMLINK, _15=b"out", _3=number, _17=top), command(MKFILE, _15=b"out/evil", _3=number)], "receiving"),
         ([command(RENAME, _15=b"rootfs", _16=b"x"), command(SYMLINK, _15=b"rootfs", _3=number, _17=top)], "no root"),
     ):
+        name = error.replace(" ", "-")  # A snapshot whose streams have failed is not used as a base again.
+        server.lxc("snapshot", "copy", name)
+        common = Snapshot(name, created_at=1, id=subvolumes.own_uuid(fast / "snapshots/copy" / name).hex)
+        header = Header(fs=BTRFS, features=frozenset({"delete"}), snapshots=(common,))
+        trees = (fast / "snapshots/copy" / name / "rootfs", fast / "containers/copy/rootfs")
+        before = [contents(tree) for tree in trees]
         source = {"type": "migration", "mode": "push", "refresh": True, "instance_only": True}
         made = json.loads(server.request("POST", "/1.0/instances", {"name": "copy", "source": source})[2])["metadata"]
         trio.run(_send, server, made, header, [stream(in_parent, *commands)])
