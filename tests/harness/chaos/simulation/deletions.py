@@ -50,8 +50,10 @@ def _file_names(markers: Markers) -> set[str]:
 
 def _holdings(model: Model) -> set[tuple[int | str, str]]:
     """Return the markers of a model, each with the ID of its item or the name of its diverged data."""
-    in_items = {(item.id, marker) for item in model.items for marker in _file_names(item.all_markers)}
-    diverged = (entry for entry in model.diverged if entry.member != model.removed)  # A forced removal gives it up.
+    # A forced removal gives up the member's trash and its diverged data. Neither has a replica.
+    items = (item for item in model.items if not (item.is_trashed and item.member == model.removed))
+    diverged = (entry for entry in model.diverged if entry.member != model.removed)
+    in_items = {(item.id, marker) for item in items for marker in _file_names(item.all_markers)}
     return {*in_items, *((entry.name, marker) for entry in diverged for marker in _file_names(entry.data))}
 
 
