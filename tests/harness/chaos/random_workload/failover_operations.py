@@ -109,17 +109,26 @@ def replicate(g: Generator) -> Operation:
     return Operation(f"replicate {one.label}", request("POST", url(one, "/replica"), {}), members=MEMBERS)
 
 
-def _handover(one: Item, *, is_forced: bool = False) -> Operation:
+def _handover(before: Model, one: Item, *, is_forced: bool = False) -> Operation:
+    requested = [item.id for item in before.service(one) if item.kind == "instance"]
+
     def effect(model: Model, member: str) -> None:
         # A forced failover goes ahead of a combined move, which may have changed the instance's project by then.
         model.move_service(need(model.by_id(one.id)) if is_forced else model.find(one), member)
 
-    effects = [partial(effect, member=member) for member in MEMBERS]
+    def after_split(model: Model, member: str) -> None:
+        # A handover takes the instances that were a group at its request, even if an edit has split them since.
+        for instance in filter(None, map(model.by_id, requested)):
+            if not instance.is_trashed:
+                model.move_service(instance, member)
+
+    variants = (effect, after_split) if len(requested) > 1 else (effect,)
+    effects = [partial(variant, member=member) for variant in variants for member in MEMBERS]
     return Operation(f"fail over {one.label}", request("POST", url(one, "/failover"), {}), effects, members=MEMBERS)
 
 
 def fail_over(g: Generator) -> Operation:
-    return _handover(g.instance(lambda one: one.is_protected))
+    return _handover(g.model, g.instance(lambda one: one.is_protected))
 
 
 def force_failover(g: Generator) -> Operation:
@@ -133,7 +142,7 @@ def force_failover(g: Generator) -> Operation:
         return call(api, "POST", url(one, "/failover"), {"accept_loss": True, "copy": copy})
 
     return replace(
-        _handover(one, is_forced=True), text=f"force the failover of {one.label}", run=run, accepts_loss=True
+        _handover(g.model, one, is_forced=True), text=f"force the failover of {one.label}", run=run, accepts_loss=True
     )
 
 
