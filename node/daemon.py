@@ -186,6 +186,7 @@ class _Daemon:
                 if not (node.shutdown.is_set() and parts.instances.failover.has_protected_instances):
                     network.close(network.addresses)
                 await self._shut_down(parts, server)
+                node.store.is_closed = True
                 nursery.cancel_scope.cancel()
         finally:
             if self._journal:  # The interrupted operations have ended only now.

@@ -113,6 +113,8 @@ class Store:
         self.log = log
         self._schema = schema
         self._admit = admit
+        self.is_closed = False
+        """Set when the daemon exits. No transaction can commit any more."""
         self.member = member
         self._commit_markers = CommitMarkers()
         self._evaluator = Evaluator()
@@ -199,7 +201,7 @@ class Store:
         Use this to record a change that has already happened on the host.
 
         Raises:
-            Unavailable: This server is no longer part of the cluster.
+            Unavailable: This server is no longer part of the cluster, or its daemon is exiting.
         """
 
         def mandatory(tx: Tx) -> T:
@@ -217,6 +219,8 @@ class Store:
                     logger.warning("cannot commit transaction yet; retrying", request=request, reason=str(error))
                 last_error = str(error)
             await trio.sleep(_RETRY_INTERVAL)
+            if self.is_closed:  # Only a rollback, which is shielded, gets here. The next daemon process finishes it.
+                raise Unavailable(last_error)
 
     def dry_run(self, func: Callable[[Tx], object]) -> None:
         """Run a transaction function without committing, to validate it before irreversible work on the host.
