@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from functools import partial
+from itertools import combinations
 from typing import Any
 from urllib.parse import quote
 
@@ -351,9 +352,12 @@ def update_image(g: Generator) -> Operation:
     snapshot = f"{BEFORE_UPDATE}{UNNAMED}{g.number()}"
     volumes = len([*_DEVICES, PROFILE_DISK]) if with_volumes else 0
 
-    def prepared(model: Model, count: int = volumes) -> None:
+    # Any snapshot can be refused, and those of the volumes are taken in no particular order.
+    taken = [chosen for count in range(volumes + 1) for chosen in combinations(range(volumes), count)]
+
+    def prepared(model: Model, chosen: tuple[int, ...] = taken[-1]) -> None:
         now = model.find(one)
-        for item in (now, *model.attached(now)[:count]):
+        for item in (now, *(volume for index, volume in enumerate(model.attached(now)) if index in chosen)):
             item.take_snapshot(snapshot)
 
     def installed(model: Model) -> None:
@@ -366,7 +370,7 @@ def update_image(g: Generator) -> Operation:
         f"update {one.label} to {tag} volumes={with_volumes}",
         request("POST", url(one, "/update"), body),
         [] if tag == "bad" else [installed],
-        failed=[partial(prepared, count=count) for count in range(volumes + 1)],  # Any snapshot can be refused.
+        failed=[partial(prepared, chosen=chosen) for chosen in taken],
         members=[one.member],
         is_alone=tag == "bad",
     )
