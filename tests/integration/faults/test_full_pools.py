@@ -1,6 +1,7 @@
 """Protected instances on pools that fill up, and the amount of data that a reboot sends."""
 
 import os
+import re
 import subprocess
 import threading
 from collections.abc import Iterator
@@ -159,7 +160,8 @@ def test_full_standby_is_reported_and_replaced(cluster: Cluster, writer: rows.Wr
             full = wait_for_status(api, "has no room for its replica", status="Degraded")["full_pool"]
             assert full["name"] == POOL and full["location"] in ("m2", "m3")
             finding = finding_on(cluster[1], "protected_instance_lacks_space", "That pool holds: volumes")
-            assert f'pool "{POOL}" on {full["location"]}' in finding["message"]
+            # While both are full, the instance tries each in turn, so the finding can name the other one by now.
+            assert re.search(f'pool "{POOL}" on m[23] has no room', finding["message"])
         wait_for_standby(api, "m3")
         writer.wait_for_rows("m1")
         safe = set(writer.acknowledged)
