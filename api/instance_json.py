@@ -14,6 +14,7 @@ from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.failures import failure_of
 from lxdnode.node.machinery.timeutil import ZERO_TIME, to_datetime
 from lxdnode.node.members.db import name_of
+from lxdnode.node.records import stacks
 from lxdnode.node.records.instances import (
     ERROR,
     FAILURES,
@@ -127,6 +128,7 @@ def render_instance(view: View, instance: Expanded, live_state: LiveState, grant
         location=name_of(view, record.member),
         project=record.project,
         failure=failure_of(view, instance) or msgspec.UNSET,
+        stack=stacks.name_of(record) or msgspec.UNSET,
     )
     is_complete = config_secrets.may_read(grants, record.project, instance.id)
     return rendered if is_complete else config_secrets.hide_in(rendered)

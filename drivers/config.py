@@ -225,6 +225,12 @@ def hostname(value: str) -> None:
             raise ValueError(f"Name {rule}")
 
 
+def stack_name(value: str) -> None:
+    """Validate the name of a stack, which follows the rules for the name of a Compose project."""
+    if value and not re.fullmatch("[a-z][a-z0-9_-]{0,62}", value):
+        raise ValueError('The name of a stack begins with a letter, and has up to 63 of a-z, 0-9, "_" and "-"')
+
+
 def mac_address(value: str) -> None:
     """Validate a MAC address such as `00:16:3e:01:02:03`."""
     if value and not re.fullmatch(r"[0-9A-Fa-f]{2}(:[0-9A-Fa-f]{2}){5}", value):

@@ -179,7 +179,7 @@ class Instance(msgspec.Struct):
     """An instance. `location` is the name of the cluster member that it is on.
 
     `failure` is present after it has crashed or not started, and while it is restarting. As in Incus, `status` is then
-    `Stopped` or `Running`.
+    `Stopped` or `Running`. `stack` is present if the instance belongs to a stack.
     """
 
     architecture: str
@@ -200,6 +200,7 @@ class Instance(msgspec.Struct):
     project: str
     type: str = "container"
     failure: FailureState | msgspec.UnsetType = msgspec.UNSET
+    stack: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class SnapshotsPost(msgspec.Struct):

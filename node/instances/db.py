@@ -37,7 +37,7 @@ from lxdnode.node.members import db as member_db
 from lxdnode.node.networks import nic_acls, nic_aliases
 from lxdnode.node.profiles import bounds
 from lxdnode.node.projects import limits, trash
-from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records import lifecycle_events, stacks
 from lxdnode.node.records.deletions import RecordedReason
 from lxdnode.node.records.failover import FAILOVERS, HANDOVERS, discard_copies
 from lxdnode.node.records.instance_keys import INSTANCE_KEYS
@@ -711,8 +711,10 @@ def _get(view: View, id: str) -> Instance:
 
 
 def _references(view: View, instance: Instance) -> set[str]:
-    """Return references to an instance's profiles, its root disk's pool and the networks of its local NICs."""
+    """Return references to an instance's profiles, its stack, its root disk's pool and its local NICs' networks."""
     targets = {PROFILES.reference(id) for id in instance.profiles}
+    if stack := stacks.name_of(instance):
+        targets.add(stacks.reference(instance.project, stack))
     if instance.pool:
         targets.add(POOLS.reference(view.get_by_name(POOLS, instance.pool)[0]))
     for device in instance.devices.values():

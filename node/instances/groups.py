@@ -1,7 +1,7 @@
-"""Groups: the instances of a project that share local custom volumes, directly or through each other.
+"""Groups: the instances of a project that are in one stack or share local custom volumes, directly or indirectly.
 
-A local volume is on one member, so a group moves, is replicated, fails over and is backed up as a whole. An instance
-that shares nothing is a group of one. No record describes a group: it follows from the disks. Rejected: a stored
+A group is on one member, and moves, is replicated, fails over and is backed up as a whole. An instance that shares
+nothing is a group of one. No record describes a group: it follows from the stacks and the disks. Rejected: a stored
 group, which every change of a device, profile or volume would have to keep up to date. No stored data depends on the
 present group: replicas belong to volumes, and a move or takeover records its instances and volumes.
 """
@@ -13,6 +13,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError
+from lxdnode.node.records import stacks
 from lxdnode.node.records.instances import INSTANCES, Expanded, expand, int_config
 from lxdnode.node.storage import disks
 from lxdnode.node.store.tables import Tx, View
@@ -24,7 +25,7 @@ STOP_PRIORITY = "boot.stop.priority"
 
 def of(view: View, instance: Expanded) -> list[Expanded]:
     """Return the group of an instance, oldest first. It has `instance` itself, whatever that one's phase."""
-    if not disks.local(view, instance):
+    if not stacks.name_of(instance.record) and not disks.local(view, instance):
         return [instance]
     known = _known(view)
     group = known.get(instance.id, {})
@@ -44,13 +45,19 @@ def _find(view: View, instance: Expanded) -> Mapping[str, Expanded]:
     group = {instance.id: instance}
     unvisited = [instance]
     seen = set[str]()
+    seen_stacks = {""}
     while unvisited:
-        volumes = {disk.volume for disk in disks.local(view, unvisited.pop())} - seen
+        current = unvisited.pop()
+        volumes = {disk.volume for disk in disks.local(view, current)} - seen
         seen |= volumes
-        for user in (user for volume in volumes for user in _sharing(view, instance, volume)):
-            if user.id not in group:
-                group[user.id] = user
-                unvisited.append(user)
+        related = [user for volume in volumes for user in _sharing(view, instance, volume)]
+        if (stack := stacks.name_of(current.record)) not in seen_stacks:
+            seen_stacks.add(stack)
+            related += _in_stack(view, instance, stack)
+        for other in related:
+            if other.id not in group:
+                group[other.id] = other
+                unvisited.append(other)
     return {one.id: one for one in sorted(group.values(), key=_age)}
 
 
@@ -72,6 +79,14 @@ def _sharing(view: View, instance: Expanded, volume: str) -> Sequence[Expanded]:
         return list(filter(_is_settled, users))
 
     return source.cached((_sharing, volume, place), find)
+
+
+def _in_stack(view: View, instance: Expanded, stack: str) -> list[Expanded]:
+    """Return the instances of a stack that are in an instance's project and on its member."""
+    # Read through a transaction, this would conflict with every start and stop in the stack.
+    source = view.peek if isinstance(view, Tx) else view
+    found = (expand(source, id) for id in stacks.instances(source, instance.project, stack))
+    return [other for other in found if other.record.member == instance.record.member and _is_settled(other)]
 
 
 def _is_settled(instance: Expanded) -> bool:

@@ -195,7 +195,7 @@ KEY_RULES = {
         limits.memory.swap limits.memory.swap.priority limits.network.priority limits.processes
         limits.hugepages.64KB limits.hugepages.1MB limits.hugepages.2MB limits.hugepages.1GB
         boot.autorestart oci.cwd oci.dns.domain oci.dns.nameservers oci.dns.search oci.entrypoint oci.gid oci.uid
-        oci.command oci.empty_variables oci.init
+        oci.command oci.empty_variables oci.init stack.name
         nvidia.driver.capabilities nvidia.require.cuda nvidia.require.driver
         linux.sysctl.net.* linux.sysctl.fs.mqueue.* linux.sysctl.kernel.domainname linux.sysctl.kernel.msgmax
         linux.sysctl.kernel.msgmnb linux.sysctl.kernel.msgmni linux.sysctl.kernel.sem

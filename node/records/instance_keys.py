@@ -26,6 +26,7 @@ from lxdnode.drivers.config import (
     or_keywords,
     priority,
     size,
+    stack_name,
     uint32,
 )
 from lxdnode.drivers.linux import seccomp_keys
@@ -44,6 +45,7 @@ FAILOVER, FAILOVER_INTERVAL, FAILOVER_STANDBY = (f"cluster.failover{part}" for p
 LEFT_FULL_POOL = "volatile.left_full_pool"
 CLUSTER_GROUP = "volatile.cluster.group"
 PLACEMENT_GROUP = "placement.group"
+STACK = "stack.name"
 START_PROTECTION = "security.protection.start"
 DEFAULT_FAILOVER_INTERVAL = 10
 DEFAULT_VM_MEMORY = "1GiB"
@@ -431,6 +433,12 @@ INSTANCE_KEYS = Table(
             extension="snapshot_scheduling",
             doc="Whether scheduled snapshots are also taken while the instance is stopped",
         ),
+        Key(
+            STACK,
+            stack_name,
+            live=True,
+            doc="The stack of the instance. The instances of a stack move, fail over and are backed up together",
+        ),
         Key("user.*", live=True, doc="Free text, readable inside through /dev/lxd"),
         Key("user.meta-data", live=True, secret=True, doc="Lines added to cloud-init's meta-data"),
         *(
@@ -479,7 +487,8 @@ INSTANCE_KEYS = Table(
         *only_for("pinning each CPU of a virtual machine", "limits.cpu.pin_strategy"),
     ],
 )
-"""All configuration keys of an instance. A profile accepts the same keys, except `volatile.*` and `image.*`."""
+"""All configuration keys of an instance. A profile accepts the same keys, except `volatile.*`, `image.*` and
+`stack.name`."""
 
 
 def validate_config(config: Mapping[str, str], profile: bool = False) -> None:
@@ -492,6 +501,8 @@ def validate_config(config: Mapping[str, str], profile: bool = False) -> None:
         for kind in ("volatile", "image"):
             if name.startswith(f"{kind}."):
                 raise InvalidKey(f"{kind.capitalize()} keys can only be set on instances")
+    if profile and STACK in config:
+        raise InvalidKey(f"{STACK} can only be set on instances, because each joins a stack by itself")
     _check_sysctls(config)
     check_environment(config)
     INSTANCE_KEYS.validate(config)

@@ -13,6 +13,8 @@ from lxdnode.node.cli.storage_drivers import Drivers
 
 Json = dict[str, Any]
 
+STACK = "stack.name"
+"""The daemon's own key, which makes an instance a part of a stack."""
 SERVICE = "user.compose.service"
 """The service of an instance, or of a volume that only one service can have."""
 IMAGE = "user.compose.image"
