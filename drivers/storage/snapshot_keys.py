@@ -28,6 +28,8 @@ _ALIASES = {
 """Cron expressions for the schedule aliases. As in LXD, each container has its own fixed minute and hour to spread the
 load.
 """
+_NIGHT = range(1, 5)
+"""The hours, in the host's time zone, among which an alias chooses. LXD also chooses working hours."""
 _MAX_LENGTH = 500
 """Maximum length of a schedule or pattern. Both are parsed in the event loop and can come from an untrusted backup."""
 _MAX_BACKUPS_PER_HOUR = 12
@@ -44,7 +46,7 @@ def _entries(schedule: str) -> list[str]:
 
 
 def _expressions(schedule: str, seed: str) -> list[str]:
-    hour, minute = divmod(zlib.crc32(seed.encode()) % (24 * 60), 60)
+    hour, minute = divmod(_NIGHT.start * 60 + zlib.crc32(seed.encode()) % (len(_NIGHT) * 60), 60)
     timed = (entry for entry in _entries(schedule) if entry not in (_STARTUP, _NEVER))
     return [
         _ALIASES[item].format(minute=minute, hour=hour) if item in _ALIASES else item.replace("?", "*")

@@ -243,10 +243,11 @@ def _kept(view: View, series: Series, backups: Sequence[Backup]) -> set[str]:
     target = view.get(TARGETS, series.target)
     if target is None or series.is_foreign or state_of(view, series.target).damage or is_paused(view):
         return {backup.id for backup in backups}
-    return retention.kept(target, backups, deleted_as_of=0 if _subject_exists(view, series) else time.time())
+    return retention.kept(target, backups, deleted_as_of=0 if subject_exists(view, series) else time.time())
 
 
-def _subject_exists(view: View, series: Series) -> bool:
+def subject_exists(view: View, series: Series) -> bool:
+    """Return whether the object of a series has not been deleted."""
     match series.kind:
         case "instance":
             return view.get(INSTANCES, series.subject) is not None
@@ -304,7 +305,7 @@ async def synchronize(
         changed = [id for id in recorded.keys() | wanted.keys() if recorded.get(id) != wanted.get(id)]
         for batch in in_batches(changed):
             await transact(partial(_write, series=series, backups={id: wanted.get(id) for id in batch}))
-        if not wanted and not _subject_exists(view, series):
+        if not wanted and not subject_exists(view, series):
             await transact(partial(_delete_if_empty, series=series))
     return await compute(_unneeded, snapshots, needed, cluster, deleted)
 

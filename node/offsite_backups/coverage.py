@@ -15,6 +15,7 @@ from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.offsite_backups import catalog
 from lxdnode.node.offsite_backups.jobs import running_jobs
 from lxdnode.node.offsite_backups.targets import all_series, state_of
+from lxdnode.node.offsite_backups.waits import Waits
 from lxdnode.node.records.instances import INSTANCES, Instance, devices_of, expand, expanded_value, local_instances
 from lxdnode.node.records.lifecycle_events import url
 from lxdnode.node.records.offsite_backups import (
@@ -275,12 +276,11 @@ async def _after_failure(due: float, schedule: str, seed: str, outcome: Outcome)
 
 
 class Coverages:
-    """Computes the state of all subjects. It remembers since when it has known those that lack a backup."""
+    """Computes the state of all subjects."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._waiting_since: dict[str, tuple[Backup | None, float]] = {}
-        """By the key of a series, its insufficient last backup, and the Unix time at which that was noticed."""
+        self.waits = Waits(node)
 
     async def scan(
         self, view: View, projects: Collection[str] | None = None, *, only_local: bool = False
@@ -297,12 +297,8 @@ class Coverages:
             return (not only_local or subject.member == member) and (projects is None or subject.project in projects)
 
         subjects = all_subjects(view, self._node, only_local=only_local)
-        gone = set(self._waiting_since)
         async for coverage in self._of(view, (one if one and is_selected(one) else None for one in subjects)):
-            gone.discard(coverage.series.key)
             yield coverage
-        for key in gone if projects is None and not only_local else ():
-            self._waiting_since.pop(key, None)
 
     def of_local_instances(self, view: View, ids: Iterable[str]) -> AsyncIterator[Coverage]:
         """Like `scan`, for those of some instances that this member backs up."""
@@ -337,7 +333,7 @@ class Coverages:
     ) -> Coverage:
         last = catalog.newest(view, series)
         now = time.time()
-        slot = await self._next_slot(subject, series, last, now)
+        slot = await self._next_slot(view, subject, series, last, now)
         if subject.kind == "configuration" and not is_never(subject.schedule):
             slot = min(slot, await _after_other_backups(view, series.target, last))
         due = await _after_failure(slot, subject.schedule, subject.first, series.backup)
@@ -347,17 +343,16 @@ class Coverages:
         state, message = _state(view, subject, series, last, is_late and job is None)
         return Coverage(subject, target, series, last, state, message, math.inf if is_paused(view) else due, job)
 
-    async def _next_slot(self, subject: Subject, series: Series, last: Backup | None, now: float) -> float:
+    async def _next_slot(self, view: View, subject: Subject, series: Series, last: Backup | None, now: float) -> float:
         """Return the Unix time of the next backup, which is early if the last one is incomplete or from the future."""
         is_misdated = last is not None and _is_in_future(last.created_at)
         regular = await find_next_due(subject.schedule, subject.first, last.created_at) if last else math.inf
         is_scheduled = subject.schedule and not is_never(subject.schedule)
+        is_own = subject.member == self._node.member
         if not is_scheduled or (last and not is_misdated and not _unsaved_volumes(subject, last)):
-            self._waiting_since.pop(series.key, None)
+            self.waits.end(view, series, is_own=is_own)
             return regular
-        known, since = self._waiting_since.get(series.key, (last, now))
-        since = min(since, now) if known == last else now
-        self._waiting_since[series.key] = (last, since)
+        since = self.waits.since(view, series, last, now, is_own=is_own)
         first = await find_next_due(subject.schedule, subject.first, since)
         early = since if is_misdated else since + _FIRST_BACKUP_WITHIN
         return regular if first == math.inf else min(regular, first, early)

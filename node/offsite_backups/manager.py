@@ -109,7 +109,7 @@ class Offsite:
         )
         outcomes = (SERIES.name, TARGET_STATES.name)
         health = Task("offsite-health", self._report_changes, after=self._node.ready, tables=outcomes, pause=lambda: 1)
-        return self._scheduler.task(), cleanup, health
+        return self._scheduler.task(), cleanup, health, self.coverages.waits.task()
 
     async def _report_changes(self) -> None:
         """Have the health checks run when work on any member begins or ceases to fail. The leader reports that."""

@@ -104,7 +104,7 @@ class Allocation(Record, frozen=True):
 
 
 class ScheduleCursor(Record, frozen=True):
-    """The active `snapshots.schedule` of an instance, and the Unix time up to which its snapshots have been taken."""
+    """The active `snapshots.schedule` of an instance or volume, and the Unix time up to which it has been followed."""
 
     schedule: str = ""
     done_until: float = 0.0

@@ -97,6 +97,24 @@ class Series(Record, frozen=True):
         return f"{self.target}:{self.project_id}:{self.subject}"
 
 
+class Wait(Record, frozen=True):
+    """Database record of a scheduled object that lacks a sufficient backup, keyed by its ID and by `wait_key`.
+
+    Attributes:
+        last: ID of the object's newest backup, which lacks a volume or is from the future, or "" if it has no backup.
+        since: When that was first noticed.
+    """
+
+    series: Series
+    last: str
+    since: float
+
+
+def wait_key(series: Series) -> str:
+    """Return the key of a series' record in `WAITS`, within the group of its object."""
+    return f"{series.target}:{series.project_id}"
+
+
 class VolumeRef(Record, frozen=True):
     """A custom volume in a backup, as it was named then."""
 
@@ -203,6 +221,7 @@ TARGETS = Table("backup-targets", Target, "backup_target")
 TARGET_STATES = Table("backup-target-states", TargetState)
 SERIES = Table("backup-series", Series)
 BACKUPS = Table("offsite-backups", Backup)
+WAITS = Table("backup-waits", Wait)
 JOBS = Table("backup-jobs", Job)
 RECOVERY = Table("backup-recovery", PendingRecovery)
 PENDING = "pending"
@@ -212,6 +231,14 @@ PENDING = "pending"
 def is_paused(view: View) -> bool:
     """Return whether this cluster is an unconfirmed recovery, which must not disturb the cluster that it copies."""
     return view.get(RECOVERY, PENDING) is not None
+
+
+def pass_on_waits(tx: Tx, id: str, successor: str) -> None:
+    """Let a volume that a move gives the new ID `successor` go on waiting for its first backup."""
+    for key, wait in list(tx.all(WAITS, id)):
+        tx.delete(WAITS, key, id)
+        if not wait.last:
+            tx.put(WAITS, key, replace(wait, series=replace(wait.series, subject=successor)), successor)
 
 
 def keep_last_name(tx: Tx, project_id: str, instance_id: str, name: str) -> None:

@@ -14,6 +14,7 @@ from lxdnode.drivers.storage import keys, registry
 from lxdnode.drivers.storage.base import ContentType, Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.records.deletions import Moved, RecordedReason
+from lxdnode.node.records.instances import ScheduleCursor
 from lxdnode.node.records.members import MEMBERS, STANDALONE
 from lxdnode.node.records.per_member import ClusterResource, ErrorMessages, ResourceType
 from lxdnode.node.records.projects import qualify
@@ -119,6 +120,8 @@ POOLS = Table("pools", Pool, KIND)
 VOLUMES = Table("volumes", Volume)
 VOLUME_SNAPSHOTS = Table("volume-snapshots", VolumeSnapshot)
 VOLUME_BACKUPS = Table("volume-backups", VolumeBackup)
+VOLUME_CURSORS = Table("volume-cursors", ScheduleCursor)
+"""Keyed by the ID of a custom volume that has a `snapshots.schedule`."""
 RECOVER = "source.recover"
 NOUN = ResourceType(
     POOLS,

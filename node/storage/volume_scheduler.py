@@ -1,36 +1,29 @@
 """Take the scheduled snapshots of this member's custom volumes, and delete their expired snapshots.
 
-Each scheduled volume has a cursor in the local state.
+Each scheduled volume has a cursor in the database, so that its schedule goes on after a move or a failover.
 """
 
 import time
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager
 
-import msgspec
+import structlog
 
 from lxdnode.drivers.storage import snapshot_keys
-from lxdnode.node.machinery.local_state import StateKind
+from lxdnode.node.errors import Superseded
 from lxdnode.node.machinery.lock_order import Rank
 from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.projects import restrictions
 from lxdnode.node.reconcile.schedules import CLOCK_ERROR, Job, JobScheduler, first_expiry
+from lxdnode.node.records.instances import ScheduleCursor
 from lxdnode.node.records.projects import PROJECTS
-from lxdnode.node.records.storage import POOLS, VOLUME_SNAPSHOTS, VOLUMES, Volume
+from lxdnode.node.records.storage import POOLS, VOLUME_CURSORS, VOLUME_SNAPSHOTS, VOLUMES, Volume
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
+from lxdnode.node.store.tables import Tx
 
-
-class Cursor(msgspec.Struct):
-    """A volume's `snapshots.schedule`, and the Unix time up to which its snapshots have been taken."""
-
-    schedule: str
-    done_until: float
-
-
-CURSORS = StateKind("volume-schedules", Cursor)
-"""Kind of local state, keyed by volume ID."""
+logger = structlog.get_logger(__name__)
 
 
 class VolumeScheduler:
@@ -39,24 +32,22 @@ class VolumeScheduler:
     def __init__(self, node: Node, snapshots: VolumeSnapshots) -> None:
         self._node = node
         self._snapshots = snapshots
-        tables = (VOLUMES.name, VOLUME_SNAPSHOTS.name, PROJECTS.name)
+        tables = (VOLUMES.name, VOLUME_SNAPSHOTS.name, VOLUME_CURSORS.name, PROJECTS.name)
         self.jobs = JobScheduler(node, "volume-schedules", tables, self._list_jobs)
 
     async def _list_jobs(self) -> AsyncIterator[Job]:
         view = self._node.store.view()
-        unused = set(self._node.local_state.names(CURSORS))
         async for id, volume in Sliced(
             pair for pool, _ in view.all(POOLS) for pair in volumes_db.all_volumes(view, pool)
         ):
             if volume.member != self._node.member:
                 continue
             if schedule := self._schedule_of(volume):
-                unused.discard(id)
                 yield Job(self._take, id, "take a scheduled snapshot of", await self._next_due(id, schedule))
+            elif view.get(VOLUME_CURSORS, id):
+                yield Job(self._move_cursor, id, "end the snapshot schedule of", 0)
             snapshots = (record for _, record in view.all(VOLUME_SNAPSHOTS, id))
             yield Job(self._expire, id, "delete the expired snapshots of", first_expiry(snapshots))
-        for id in unused:
-            await self._node.local_state.delete(CURSORS, id)
 
     def _schedule_of(self, volume: Volume) -> str:
         schedule = volume.config.get("snapshots.schedule", "")
@@ -65,7 +56,7 @@ class VolumeScheduler:
 
     async def _next_due(self, id: str, schedule: str) -> float:
         """Return the Unix time at which a volume's next snapshot is due, or 0 if it needs a new cursor."""
-        cursor = self._node.local_state.get(CURSORS, id)
+        cursor = self._node.store.view().get(VOLUME_CURSORS, id)
         if cursor and cursor.schedule == schedule and cursor.done_until < time.time() + CLOCK_ERROR:
             return await snapshot_keys.find_next_due(schedule, id, cursor.done_until)
         return 0
@@ -93,4 +84,24 @@ class VolumeScheduler:
                 return
             if due:
                 await self._snapshots.create(id, "", None, f"member:{self._node.member}")
-            await self._node.local_state.put(CURSORS, id, Cursor(schedule, now))
+            await self._move_cursor(id, ScheduleCursor(schedule, now))
+
+    async def _move_cursor(self, id: str, cursor: ScheduleCursor | None = None) -> None:
+        """Write the cursor of one of this member's volumes, or delete it."""
+
+        def write(tx: Tx) -> str:
+            if volumes_db.locate(tx, id)[1].member != self._node.member:
+                raise Superseded("The volume has moved")
+            old = tx.get(VOLUME_CURSORS, id)
+            if cursor:
+                tx.put(VOLUME_CURSORS, id, cursor)
+            elif old:
+                tx.delete(VOLUME_CURSORS, id)
+            return old.schedule if old else ""
+
+        name = volumes_db.locate(self._node.store.view(), id)[1].name
+        request = f"update the snapshot schedule of volume {name}"
+        former = await self._node.store.transact(write, requestor=f"member:{self._node.member}", request=request)
+        schedule = cursor.schedule if cursor else ""
+        if schedule != former:
+            logger.info("snapshot schedule of volume changed", volume=name, schedule=schedule or "inactive")

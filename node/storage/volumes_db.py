@@ -22,6 +22,7 @@ from lxdnode.node.records.deletions import Moved, RecordedReason
 from lxdnode.node.records.failover import REPLICAS, discard_copies, replicas_of, set_replica, takeover_of
 from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, STOPPED, Instance, expand
 from lxdnode.node.records.instances import KIND as CONTAINER
+from lxdnode.node.records.offsite_backups import pass_on_waits
 from lxdnode.node.records.profiles import PROFILES, Profile
 from lxdnode.node.records.projects import (
     VOLUMES_FEATURE,
@@ -35,6 +36,7 @@ from lxdnode.node.records.storage import (
     KIND,
     POOLS,
     VOLUME_BACKUPS,
+    VOLUME_CURSORS,
     VOLUME_SNAPSHOTS,
     VOLUMES,
     Pool,
@@ -455,6 +457,10 @@ def mark_deleting(
     tx.put(VOLUMES, id, msgspec.structs.replace(volume, phase="deleting", deletion=reason), pool_id)
     if volume.kind == "custom":
         _pass_on_to_copies(tx, id, reason)
+    if isinstance(reason, Moved):  # The volume's schedules go on under its new ID.
+        pass_on_waits(tx, id, reason.successor)
+        if cursor := tx.get(VOLUME_CURSORS, id):
+            tx.put(VOLUME_CURSORS, reason.successor, cursor)
 
 
 def _pass_on_to_copies(tx: Tx, id: str, reason: RecordedReason | Moved) -> None:
@@ -501,6 +507,8 @@ def delete_records(tx: Tx, pool_id: str, id: str) -> None:
         name_reservations.release(tx, pool_id, id)
         tx.release_name(name_index(pool_id, volume), volume.name, volume.project)
         tx.delete(VOLUMES, id, pool_id)
+        if tx.get(VOLUME_CURSORS, id):
+            tx.delete(VOLUME_CURSORS, id)
         if not trash.settle(tx, id, lambda: Contents(volume=volume)):
             for snapshot, _ in list(tx.all(VOLUME_SNAPSHOTS, id)):
                 tx.delete(VOLUME_SNAPSHOTS, snapshot, id)

@@ -47,6 +47,7 @@ from lxdnode.node.records.instances import STOPPED, expand
 from lxdnode.node.records.storage import Pool
 from lxdnode.node.snapshots import scheduler
 from lxdnode.node.state import Node
+from lxdnode.node.storage import volume_scheduler
 from lxdnode.node.storage.instance_snapshots import SnapshotVolumes
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.storage.shared_pools import SharedPools
@@ -337,7 +338,7 @@ def control_snapshot_schedules(clock: str, crash: str) -> None:
             os._exit(1)
         mark_created(*args, **kwargs)
 
-    for module in (scheduler, schedules):
+    for module in (scheduler, volume_scheduler, schedules):
         patch.object(module, "time", SimpleNamespace(time=lambda: Path(clock).stat().st_mtime)).start()
     schedules._MAX_SLEEP = 0.05
     schedules._MIN_SCAN_INTERVAL = 0.05

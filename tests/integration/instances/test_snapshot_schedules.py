@@ -108,6 +108,25 @@ def test_schedule_neither_skips_nor_duplicates_snapshots(
     expect(api, "snap0", "snap1", "snap2", "snap3")
 
 
+@pytest.mark.extension("volume_snapshot_scheduling")
+def test_volume_follows_schedule_of_pool_across_a_move(cluster: Cluster, api: Daemon, clock: Path) -> None:
+    url = "/1.0/storage-pools/default/volumes/custom/timed/snapshots"
+    api.lxc("storage", "set", "default", "volume.snapshots.schedule=@hourly", "volume.snapshots.pattern=auto-%d")
+    api.lxc("storage", "volume", "create", "default", "timed", "--target=m1")
+    api.lxc("storage", "set", "default", "volume.snapshots.schedule=", "volume.snapshots.pattern=")
+    within(30, "the schedule has begun", lambda: "snapshot schedule of volume changed" in cluster[1].output())
+    api.post("/1.0/storage-pools/default/volumes/custom/timed?target=m3", {"source": {"location": "m1"}})
+    advance(clock, HOUR)
+    assert within(30, "the snapshot", lambda: api.get(url))[0].startswith(f"{url}/auto-0")
+    assert "snapshot schedule of volume changed" not in cluster[3].output()
+    with pytest.raises(AssertionError, match="@startup applies only to instances"):
+        api.lxc("storage", "volume", "set", "default", "timed", "snapshots.schedule=@startup")
+    api.lxc("project", "set", "default", "restricted=true", "restricted.devices.nic=allow")
+    within(30, "the schedule is suspended", lambda: "snapshot schedule of volume changed" in cluster[3].output())
+    api.lxc("project", "set", "default", "restricted=", "restricted.devices.nic=")
+    api.lxc("storage", "volume", "delete", "default", "timed")
+
+
 @pytest.mark.extension("snapshot_schedule_aliases", "instance_snapshot_never")
 def test_profile_schedules_snapshots_of_running_containers(cluster: Cluster, api: Daemon, clock: Path) -> None:
     config = {"snapshots.schedule": "@startup, 30 * * * *", "snapshots.pattern": "auto-%d"}

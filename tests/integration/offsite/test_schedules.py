@@ -103,6 +103,26 @@ def test_missed_backup_is_overdue_and_made_up_once(cluster: Cluster) -> None:
     assert len(backups_of(api, "db")) == before + 1
 
 
+def test_wait_for_first_backup_survives_a_move_and_a_restart(cluster: Cluster) -> None:
+    api = cluster[1]
+    leap_day = "backups.schedule=0 0 29 2 *"
+    api.lxc("init", "--empty", "young", "--target=m1", "-c", leap_day)
+    api.lxc("storage", "volume", "create", "default", "fresh", leap_day, "--target=m1")
+
+    def due_times(member: Daemon) -> list[str]:
+        return [status_of(member, name)["next_backup_at"] for name in ("young", "fresh")]
+
+    # The members notice the objects at different times, so they agree only on what has been recorded.
+    due = within(30, "the wait is recorded", lambda: (times := due_times(api)) == due_times(cluster[2]) and times)
+    api.lxc("move", "young", "--target=m2")
+    api.post("/1.0/storage-pools/default/volumes/custom/fresh?target=m2", {"source": {"location": "m1"}})
+    cluster[2].kill()
+    cluster[2].start().wait_ready()
+    assert due_times(cluster[2]) == due
+    api.lxc("delete", "young")
+    api.lxc("storage", "volume", "delete", "default", "fresh")
+
+
 def test_backup_from_the_future_is_older_than_the_later_ones(cluster: Cluster, directory: Path) -> None:
     api = cluster[1]
     api.lxc("storage", "volume", "create", "default", "orders", "--target=m2")

@@ -1,4 +1,4 @@
-"""Export, import and scheduled snapshots of custom volumes, and recovery from a pool alone."""
+"""Export and import of custom volumes, and recovery from a pool alone."""
 
 import os
 import shutil
@@ -6,10 +6,9 @@ import tarfile
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-import msgspec
 import pytest
 
-from lxdnode.node.storage.volume_scheduler import CURSORS, Cursor
+from lxdnode.node.offsite_backups.jobs import CACHE
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.refresh import read, snapshots, write
 
@@ -102,28 +101,6 @@ def test_project_restricts_export_and_import(cluster: Cluster, tmp_path: Path) -
         volume(client, "import", "default", backup, "second", "--project=small")
 
 
-@pytest.mark.extension("volume_snapshot_scheduling")
-def test_snapshots_follow_schedule_and_pattern_of_pool(cluster: Cluster) -> None:
-    client, owner = cluster[1], cluster[3]
-    client.lxc("storage", "set", "default", "volume.snapshots.schedule=@yearly", "volume.snapshots.pattern=auto-%d")
-    volume(owner, "create", "default", "timed")
-    client.lxc("storage", "set", "default", "volume.snapshots.schedule=", "volume.snapshots.pattern=")
-    [id] = within(
-        30, "the cursor", lambda: [path.name for path in owner.directory.glob(f"notes/{CURSORS.directory}/[!.]*")]
-    )
-    # As if the daemon had been down for years.
-    (owner.directory / "notes" / CURSORS.directory / id).write_bytes(msgspec.msgpack.encode(Cursor("@yearly", 1e9)))
-    volume(client, "set", "default", "timed", "user.wake=up")
-    assert within(90, "the snapshot", lambda: client.get(f"{VOLUMES}/timed/snapshots")) == [
-        f"{VOLUMES}/timed/snapshots/auto-0"
-    ]
-    client.lxc("project", "set", "default", "restricted=true", "restricted.devices.nic=allow")
-    within(30, "the schedule is suspended", lambda: not (owner.directory / "notes" / CURSORS.directory / id).exists())
-    client.lxc("project", "set", "default", "restricted=", "restricted.devices.nic=")
-    with pytest.raises(AssertionError, match="@startup applies only to instances"):
-        volume(client, "set", "default", "timed", "snapshots.schedule=@startup")
-
-
 @pytest.mark.extension("compression_squashfs")
 def test_images_and_backups_are_compressed_as_squashfs(cluster: Cluster, tmp_path: Path) -> None:
     server = cluster[1]
@@ -177,11 +154,11 @@ def test_failing_background_task_is_reported_until_it_works(server: Daemon) -> N
             one["last_message"] for one in warnings if (one["type"], one["status"]) == ("Background task failed", "new")
         ]
 
-    undeletable = server.directory / "notes" / CURSORS.directory / "cursor"
-    undeletable.mkdir(parents=True)
-    volume(server, "create", "default", "trigger")
-    assert 'Task "volume-schedules" failed' in within(20, "the failure is reported", failures)[0]
-    assert b'lxd_node_task_up{task="volume-schedules"} 0' in server.request("GET", "/1.0/metrics")[2]
-    undeletable.rmdir()
+    unreadable = server.directory / CACHE
+    server.kill()
+    unreadable.touch()
+    server.start().wait_ready()
+    assert 'Task "offsite-cleanup" failed' in within(20, "the failure is reported", failures)[0]
+    assert b'lxd_node_task_up{task="offsite-cleanup"} 0' in server.request("GET", "/1.0/metrics")[2]
+    unreadable.unlink()
     within(40, "the task has recovered", lambda: not failures())
-    volume(server, "delete", "default", "trigger")

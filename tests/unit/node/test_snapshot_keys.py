@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta, timezone
 from zoneinfo import ZoneInfo, available_timezones
 
 import pytest
@@ -52,6 +52,14 @@ def test_schedule_alias_has_fixed_period_and_per_container_offset(alias: str, pe
     first, second = offsets(alias, 2)
     assert second - first == period
     assert offsets(alias, 1, seed="c2") != [first]
+
+
+@pytest.mark.parametrize("alias", ["@daily", "@weekly", "@monthly"])
+def test_alias_is_due_at_night_in_the_local_time_zone(alias: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    zone = timezone(timedelta(hours=9))
+    monkeypatch.setattr(snapshot_keys, "local_zone", lambda: zone)
+    times = (next_due(alias, f"c{number}", MONDAY.timestamp()) for number in range(200))
+    assert {datetime.fromtimestamp(time, zone).hour for time in times} == {1, 2, 3, 4}
 
 
 @pytest.mark.skipif("Europe/Berlin" not in available_timezones(), reason="No time zone database")
