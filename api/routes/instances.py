@@ -212,6 +212,7 @@ async def _refresh(request: ApiRequest, id: str, body: InstancesPost, origin: so
     refreshes, requestor = request.services.instances.refreshes, request.caller.author
     request.node.watermark.check()
     refreshes.check_stopped(id)
+    await request.transact(lambda tx: instance_db.record_refresh(tx, id, body.config.get(volatile.UUID, "")))
     if not isinstance(origin, source.CopySource | source.SnapshotSource):
         return await receive_refresh(request, body.source, id, body.name)
     return start_operation(

@@ -33,8 +33,8 @@ from lxdnode.node.failover.leftovers import true_orphans
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import failover_policy, snapshot_db
 from lxdnode.node.instances import name_reservations as instance_name_reservations
+from lxdnode.node.instances.config import identity
 from lxdnode.node.instances.config.validation import find_profiles_for_create, profile_ids
-from lxdnode.node.instances.config.volatile import UUID
 from lxdnode.node.instances.intents import is_receiving
 from lxdnode.node.members.db import name_of
 from lxdnode.node.records.failover import DIVERGED, MARKER, Divergence, VolumeRef
@@ -50,8 +50,6 @@ from lxdnode.node.storage.deletions import Requested
 from lxdnode.node.storage.snapshots_db import check_name_available
 from lxdnode.node.store.tables import Tx, View
 
-_HAS_IDENTITY = {"hwaddr", "ipv4.address", "ipv6.address", "host_name"}
-"""The keys of a NIC that two instances cannot share."""
 _CUSTOM = (Kind.CUSTOM, Kind.CUSTOM_SNAPSHOT)
 _BATCH_SIZE = 100
 """Volumes whose records one transaction writes when diverged data is opened."""
@@ -326,6 +324,8 @@ class Orphans:
         is_free = recovered.id and not tx.get(INSTANCES, recovered.id) and not tx.get(TRASH, recovered.id)
         id = recovered.id if is_free else str(uuid.uuid4())
         spec = replace(importer.spec_from_backup(project, name, saved, ""), volume=keys, volume_description=description)
+        if MARKER in name:
+            spec = instance_db.as_copy(spec)
         instance_db.reserve(tx, id, dataclasses.replace(spec, is_adopted=True), self._instances.host, "")
         instance_db.mark_created(tx, id)
         return id
@@ -419,21 +419,21 @@ def _check_project_exists(view: View, project: str) -> None:
 def _as_separate_instance(view: View, saved: BackupInstance, name: str, expanded: Devices) -> BackupInstance:
     """Keep the data that a failover has left behind from competing with the instance, which runs elsewhere.
 
-    It gets none of that instance's addresses and ports, and its disks refer to the volumes that were left with it.
+    It gets none of that instance's ports, nor an address from a profile, and its disks refer to the volumes that were
+    left with it. `db.as_copy` removes the rest.
     """
     _original, marker, time = name.partition("/")[0].rpartition(MARKER)
     if not marker:
         return saved
-    config = {key: value for key, value in saved.config.items() if not key.endswith(".hwaddr") and key != UUID}
     devices = dict(saved.devices)
     for key, device in expanded.items():
-        if device.get("type") == "proxy" or (device.get("type") == "nic" and _HAS_IDENTITY & device.keys()):
+        if device.get("type") == "proxy" or (key not in saved.devices and identity.has_address(device)):
             devices[key] = {"type": "none"}
         elif attaches_volume(device) and not failover_policy.is_replicated(view, device["pool"]):
             devices[key] = {"type": "none"}  # A volume on shared storage has gone with the instance.
         elif attaches_volume(device):
             devices[key] = device | {"source": renamed_source(device, volume_name(device) + marker + time)}
-    config |= {FAILOVER: "false", "boot.autostart": "false"}
+    config = saved.config | {FAILOVER: "false", "boot.autostart": "false"}
     return msgspec.structs.replace(saved, config=config, devices=devices)
 
 

@@ -3,7 +3,6 @@
 An import never replaces an existing instance, which LXD 3.3 did by mistake.
 """
 
-import re
 import uuid
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, nullcontext
@@ -32,7 +31,6 @@ from lxdnode.node.exports.format import BackupConfig, BackupInstance, Index
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import snapshot_db
 from lxdnode.node.instances.config.validation import default_profile, find_profiles_for_create, profile_ids
-from lxdnode.node.instances.config.volatile import UUID
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.lifecycle.overrides import with_device_keys
 from lxdnode.node.instances.volumes.source import BackupSource, DiskSource
@@ -49,7 +47,6 @@ from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 
 _BLOCK = 1 << 20
 _POWER_KEY = "volatile.last_state.power"
-_HWADDR_KEY = re.compile(r"volatile\..+\.hwaddr")
 
 
 @dataclass(frozen=True)
@@ -207,7 +204,7 @@ async def restore(
         )
         instance = spec_from_backup(options.project, index.name, saved, pool if pool != index.pool else "")
         if options.name and options.name != index.name:
-            instance = with_new_name(instance, options.name)
+            instance = instance_db.as_copy(replace(instance, name=options.name))
         instance = _with_overrides(view, instance, options)
         volume = description.volume_of()
         instance = replace(instance, volume=volume.user_keys, volume_description=volume.description)
@@ -364,15 +361,6 @@ def spec_from_backup(project: str, name: str, saved: BackupInstance, pool: str) 
 def _with_volume(snapshot: Snapshot, description: BackupConfig) -> Snapshot:
     volume = description.volume_of(snapshot.name)
     return msgspec.structs.replace(snapshot, volume=volume.user_keys or None, volume_description=volume.description)
-
-
-def with_new_name(instance: instance_db.InstanceSpec, name: str) -> instance_db.InstanceSpec:
-    """Return an instance specification with a new name and without its UUID and generated addresses.
-
-    They are dropped because the original instance may still exist.
-    """
-    config = {key: value for key, value in instance.config.items() if key != UUID and not _HWADDR_KEY.fullmatch(key)}
-    return replace(instance, name=name, config=config, overlay_addresses={})
 
 
 def override_root_pool(view: View, instance: instance_db.InstanceSpec, pool: str) -> Devices:

@@ -4,8 +4,8 @@ Nothing here touches the host. Error messages match LXD's, and an operation repo
 """
 
 import time
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -28,7 +28,9 @@ from lxdnode.node.instances.addresses import ip_allocations, ports
 from lxdnode.node.instances.config import (
     applicability,
     cloud_init,
+    identity,
     image_requirements,
+    protection,
     unsupported_keys,
     validation,
     volatile,
@@ -121,6 +123,8 @@ class InstanceSpec:
         is_adopted: The instance's volume is already here, so its configuration may exceed the bounds.
         is_restored: It comes from a backup or an orphaned volume, so it may break its placement group.
         overlay_addresses: The IP addresses that its NICs on overlays get if they are free, by device.
+        is_copy: It is a second instance beside its source. Only `as_copy` sets this.
+        refreshed_from: See `Status`.
     """
 
     name: str
@@ -142,6 +146,31 @@ class InstanceSpec:
     overlay_addresses: Mapping[str, list[str]] = field(default_factory=dict)
     is_temporary: bool = False
     is_new: bool = True
+    is_copy: bool = False
+    refreshed_from: str = ""
+
+
+def as_copy(
+    wanted: InstanceSpec, original: validation.LocalConfig | None = None, bridged: Collection[str] = ()
+) -> InstanceSpec:
+    """Return the specification of a second instance, which has nothing that identifies its original to others.
+
+    The arguments are those of `identity.remove`. A caller may add settings afterwards, such as the name of a new stack.
+    """
+    config, devices = identity.remove(wanted.config, wanted.devices, original, bridged)
+    return replace(wanted, config=config, devices=devices, overlay_addresses={}, is_copy=True)
+
+
+def _beside_original(view: View, wanted: InstanceSpec) -> InstanceSpec:
+    """Turn a restored, imported or migrated instance into a copy if its original still exists, perhaps renamed.
+
+    In another project, it cannot join the stack of the original, and it may have networks of its own. So there it
+    keeps the names and addresses that are free.
+    """
+    originals = [] if wanted.is_new else identity.holders(view, wanted.config.get(volatile.UUID, ""))
+    if any(original.project == wanted.project for original in originals):
+        return as_copy(wanted)
+    return replace(wanted, config=identity.without_generated(wanted.config)) if originals else wanted
 
 
 def url(project: str, name: str) -> str:
@@ -186,6 +215,7 @@ def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -
     architecture = wanted.architecture or host_architectures()[0]
     if architecture not in host_architectures():
         raise NodeError("Requested architecture isn't supported by this host")
+    wanted = _beside_original(tx.peek, wanted)
     own, volatile_keys = volatile.split(without_empty(wanted.config))
     local = {name: without_empty(entry) for name, entry in wanted.devices.items()}
     if wanted.is_new:
@@ -202,6 +232,8 @@ def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -
         nic_acls.check_changed(tx, project, devices, wanted.source_config[1])
         nic_aliases.check(tx, project, devices, wanted.source_config[1])
     volatile_keys |= {"volatile.apply_template": wanted.trigger} if wanted.trigger else {}
+    if wanted.is_copy:
+        volatile_keys = identity.with_inactive_aliases(volatile_keys, local, devices, {})
     volatile_keys = volatile.without_foreign_macs(tx.peek, project, volatile_keys)
     volatile_keys = volatile.fill(tx, id, cloud_init.new_id() | volatile_keys, devices)
     if wanted.type == CONTAINER:
@@ -232,7 +264,7 @@ def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -
     )
     tx.register_name(KIND, wanted.name, id, project=project)
     tx.put(INSTANCES, id, instance)
-    tx.put(STATUS, id, Status(volatile=volatile_keys))
+    tx.put(STATUS, id, Status(volatile=volatile_keys, refreshed_from=wanted.refreshed_from))
     _update_references(tx, id, set(), _references(tx, instance))
     if wanted.is_restored:
         tx.restored.add(id)
@@ -291,6 +323,9 @@ def update(
 ) -> None:
     """Validate and store a new configuration for an instance.
 
+    A restored configuration leaves the instance's protection as it is. So does the configuration of the instance's
+    original, which also leaves its identity.
+
     Args:
         is_restored: The instance had this configuration before, so the checks on new settings are skipped.
         **fields: New values for `description`, `ephemeral` and `architecture`.
@@ -298,6 +333,12 @@ def update(
     old = expand(tx, id)
     check_created(old.record)
     profile_records = validation.find_profiles_for_update(tx, old.project, profiles)
+    is_foreign = identity.is_foreign(tx.peek, old, config, is_restored=is_restored)
+    if is_foreign:
+        bridged = [] if is_restored else identity.bridged_nics(tx, old.project, devices)
+        config, devices = identity.keep_present(old, config, devices, bridged)
+    if is_foreign or is_restored:
+        config, devices = protection.keep_present(tx, old, config, devices, [profile for _, profile in profile_records])
     validation.check_inherited_root_disk(old.record.devices, devices, [profile for _, profile in profile_records])
     own, volatile_keys = volatile.split(without_empty(config))
     local = {name: without_empty(entry) for name, entry in devices.items()}
@@ -316,10 +357,11 @@ def update(
     applicability.check_local(old.type, own, local)
     applicability.check_expanded(old.type, expanded, expanded_devices)
     validation.check_root_disk(old.record, expanded_devices)
-    volatile_keys = volatile.with_own_macs(
-        tx.peek, old.project, old.status.volatile, volatile_keys, is_restored=is_restored
-    )
-    if not is_restored:
+    if is_foreign:
+        volatile_keys = identity.with_inactive_aliases(volatile_keys, local, expanded_devices, old.devices)
+    if is_restored:
+        volatile_keys = volatile.with_own_macs(tx.peek, old.project, old.status.volatile, volatile_keys)
+    else:
         validation.check_volatile(volatile_keys, old.status.volatile)
         unsupported_keys.check_none_added(old, expanded, expanded_devices)
         validation.check_addresses(tx, old.record, expanded_devices, old.devices)
@@ -388,6 +430,13 @@ def record_rebuild(tx: Tx, id: str, image_keys: Mapping[str, str], architecture:
     status = tx.get(STATUS, id) or Status()
     volatile_keys = volatile.with_kind(status.volatile, config) | cloud_init.new_id()
     tx.put(STATUS, id, msgspec.structs.replace(status, volatile=volatile_keys))
+
+
+def record_refresh(tx: Tx, id: str, source: str) -> None:
+    """Record the `volatile.uuid` of the source of a refresh, by which `update` recognizes the source's settings."""
+    status = expand(tx, id).status
+    if status.refreshed_from != source:
+        tx.put(STATUS, id, msgspec.structs.replace(status, refreshed_from=source))
 
 
 def check_with_profiles(view: View, id: str, host: Host) -> None:

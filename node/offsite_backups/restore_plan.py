@@ -17,10 +17,10 @@ from lxdnode.drivers.storage import keys
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NotFound, PreconditionFailed
 from lxdnode.node.exports import importer
 from lxdnode.node.instances import groups
-from lxdnode.node.instances.config import applicability
+from lxdnode.node.instances.config import applicability, identity
 from lxdnode.node.instances.config.validation import find_profiles_for_create, missing_networks
 from lxdnode.node.instances.config.volatile import UUID
-from lxdnode.node.instances.db import InstanceSpec
+from lxdnode.node.instances.db import InstanceSpec, as_copy
 from lxdnode.node.members.db import is_clustered, name_of
 from lxdnode.node.offsite_backups.manifest import Manifest, SavedInstance, SavedVolume
 from lxdnode.node.projects import limits
@@ -32,7 +32,7 @@ from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.store.tables import View
 
 Fate = Literal["create", "overwrite", "attach", "create-empty"]
-_PROTECTIVE_KEYS = ("backups.schedule", "cluster.failover", "snapshots.schedule")
+_SNAPSHOT_SCHEDULE = "snapshots.schedule"
 
 
 class RestoreChange(msgspec.Struct, frozen=True):
@@ -351,16 +351,16 @@ class Planner:
         return PlannedInstance(saved, spec, str(uuid.uuid4()), warnings=warnings)
 
     def _losses(self, present: Expanded, spec: InstanceSpec) -> list[str]:
-        """Describe the volumes and the protection that an instance has now, but not with the saved configuration."""
+        """Describe the volumes and the snapshot schedule that an instance loses with the saved configuration."""
         profiles = [profile for _id, profile in find_profiles_for_create(self._view, spec.project, spec.profiles or [])]
         config, devices = apply_profiles(profiles, spec.config, spec.devices)
         restored = disks.resolve(self._view, spec.project, self._member, devices)
         lost = disks.lost(disks.of_instance(self._view, present), restored)
-        changed = [key for key in _PROTECTIVE_KEYS if present.config.get(key, "") != config.get(key, "")]
-        return [
-            *(f"Volume {disk.pool}/{disk.name} is detached, and keeps its data" for disk in lost),
-            *(f"{key} is " + (f"set to {config[key]}" if config.get(key) else "unset") for key in changed),
-        ]
+        losses = [f"Volume {disk.pool}/{disk.name} is detached, and keeps its data" for disk in lost]
+        schedule = config.get(_SNAPSHOT_SCHEDULE, "")
+        if schedule != present.config.get(_SNAPSHOT_SCHEDULE, ""):
+            losses.append(f"{_SNAPSHOT_SCHEDULE} is " + (f"set to {schedule}" if schedule else "unset"))
+        return losses
 
     def _check_replaceable(self, present: Expanded, saved: SavedInstance) -> None:
         name = present.name
@@ -460,10 +460,13 @@ class Planner:
         spec = importer.spec_from_backup(options.project, saved.own.name, saved.own, "")
         spec = replace(spec, type=saved.type, volume=saved.volume, volume_description=saved.volume_description)
         spec = _without_missing_profiles(view, spec, saved)
-        if options.keep_addresses:
-            spec = replace(spec, name=self._names[saved.id])
-        else:  # A copy is a new member of its placement group.
-            spec = replace(importer.with_new_name(spec, self._names[saved.id]), is_restored=False)
+        spec = replace(spec, name=self._names[saved.id])
+        replaced = self._present.get(saved.id)
+        if replaced and not is_same_instance(replaced, saved) and options.is_copy:
+            config, own_devices = identity.keep_present(replaced, spec.config, spec.devices)
+            spec = replace(spec, config=config, devices=own_devices)
+        elif not options.keep_addresses:  # A copy is a new member of its placement group.
+            spec = replace(as_copy(spec), is_restored=False)
         profiles = [profile for _id, profile in find_profiles_for_create(view, spec.project, spec.profiles or [])]
         expanded = apply_profiles(profiles, {}, spec.devices)[1]
         pool = self._present[saved.id].record.pool if saved.id in self._present else self._pool(saved.pool)

@@ -223,7 +223,8 @@ KEY_RULES = {
         volatile.*.last_state.vf.parent volatile.*.last_state.vf.spoofcheck volatile.*.last_state.vf.vlan
         volatile.idmap.base volatile.idmap.next volatile.last_state.idmap volatile.last_state.power
         volatile.cluster.group volatile.container.oci volatile.last_state.exit_status volatile.left_full_pool
-        volatile.last_state.ready volatile.uuid volatile.*.host_name volatile.*.hwaddr volatile.*.name
+        volatile.inactive_aliases volatile.last_state.ready volatile.uuid volatile.*.host_name volatile.*.hwaddr
+        volatile.*.name
         """,
     ),
     **{f"limits.kernel.{name}": _KeyRule() for name in HARMLESS_RLIMITS},

@@ -46,6 +46,9 @@ LEFT_FULL_POOL = "volatile.left_full_pool"
 CLUSTER_GROUP = "volatile.cluster.group"
 PLACEMENT_GROUP = "placement.group"
 STACK = "stack.name"
+INACTIVE_ALIASES = "volatile.inactive_aliases"
+COMPOSE_ADDRESS = "user.compose.address"
+"""The key in which `compose up` notes the fixed address of an instance's ports."""
 START_PROTECTION = "security.protection.start"
 DEFAULT_FAILOVER_INTERVAL = 10
 DEFAULT_VM_MEMORY = "1GiB"
@@ -459,6 +462,7 @@ INSTANCE_KEYS = Table(
         Key("volatile.last_state.idmap", doc="ID map by which the root file system is shifted on disk, as JSON"),
         Key("volatile.last_state.power", doc="Last known power state of the instance"),
         Key("volatile.last_state.ready", doc="Whether the guest has reported through devlxd that it is ready"),
+        Key(INACTIVE_ALIASES, doc="DNS aliases in the profiles of a copy that do not lead to the copy"),
         Key(LEFT_FULL_POOL, doc="Full pool from which the instance was handed over. Unset it to allow that again"),
         Key("volatile.unfinished_restore", doc="Off-site backup whose restore was interrupted. It prevents a start"),
         Key("volatile.uuid", _uuid, doc="Unique ID of the instance. A copy gets a new one"),

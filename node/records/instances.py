@@ -126,6 +126,7 @@ class Status(Record, frozen=True):
             or 0. Any start, and a stop by a client, resets it.
         last_stage: ID of the stage that a refresh, rebuild or restore has last made the instance's files, or "".
         needs: The `VmFeatures` that a member needs to take over the running or saved state of a virtual machine.
+        refreshed_from: The `volatile.uuid` of the source of the last `lxc copy --refresh`, or "".
     """
 
     state: str = STOPPED
@@ -138,6 +139,7 @@ class Status(Record, frozen=True):
     stopped_for: int = 0
     last_stage: str = ""
     needs: tuple[str, ...] = ()
+    refreshed_from: str = ""
 
 
 class Snapshot(Record, frozen=True):

@@ -93,17 +93,9 @@ def prefer(tx: Tx, id: str, addresses: Mapping[str, list[str]]) -> None:
 
 
 def check_new_macs(view: View, id: str, given: dict[str, str]) -> None:
-    """Raise AlreadyExists if a client's `volatile.*` keys give a port the MAC address of another.
-
-    The update that ends `lxc copy --refresh` has the original's UUID too. It passes, and the port keeps its address.
-    """
+    """Raise AlreadyExists if a client's `volatile.*` keys give a port the MAC address of another."""
     for device, port in ports_of(view, id).items():
-        hwaddr = given.get(_mac_key(device), port.hwaddr).lower()
-        other = port_addresses.holder(view, port.network, hwaddr)
-        if other and (view.get(STATUS, other.instance) or Status()).volatile.get(volatile.UUID) != given.get(
-            volatile.UUID
-        ):
-            port_addresses.check_free(view, port, "MAC", hwaddr)
+        port_addresses.check_free(view, port, "MAC", given.get(_mac_key(device), port.hwaddr).lower())
 
 
 def has_backlog(view: View) -> bool:

@@ -13,7 +13,7 @@ from lxdnode.drivers.oci.config import is_application
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.projects.addresses import are_separated
 from lxdnode.node.records.instance_keys import LEFT_FULL_POOL
-from lxdnode.node.records.instances import INSTANCES, STATUS, Expanded, Status
+from lxdnode.node.records.instances import INSTANCES, Expanded
 from lxdnode.node.store.tables import CLAIMS, Tx, View
 
 PREFIX = "volatile."
@@ -60,33 +60,23 @@ def without_foreign_macs(view: View, project: str, volatile: Mapping[str, str]) 
 
     A backup could otherwise not be imported, nor an instance copied, while its original exists.
     """
-    foreign = dict(_foreign_macs(view, project, volatile))
+    foreign = set(_foreign_macs(view, project, volatile))
     return {key: value for key, value in volatile.items() if key not in foreign}
 
 
-def with_own_macs(
-    view: View, project: str, old: Mapping[str, str], given: Mapping[str, str], *, is_restored: bool
-) -> dict[str, str]:
-    """Keep an instance's MAC addresses if an update brings those of its original in a separated project.
-
-    A copied snapshot has them, and so does the update that ends `lxc copy --refresh`, which is recognized by the
-    original's UUID. Any other attempt to set such an address is left to be refused.
-    """
-    kept = {
-        key: old.get(key, "")
-        for key, holder in _foreign_macs(view, project, given)
-        if is_restored or given.get(UUID, "") == (view.get(STATUS, holder) or Status()).volatile.get(UUID)
-    }
+def with_own_macs(view: View, project: str, old: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
+    """Keep an instance's MAC addresses where a restored snapshot has those of an instance in a separated project."""
+    kept = {key: old.get(key, "") for key in _foreign_macs(view, project, given)}
     return without_empty({**given, **kept})
 
 
-def _foreign_macs(view: View, project: str, volatile: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """Yield (key, instance ID) for each MAC address that an instance of a separated project has claimed."""
+def _foreign_macs(view: View, project: str, volatile: Mapping[str, str]) -> Iterator[str]:
+    """Yield the key of each MAC address that an instance of a separated project has claimed."""
     for key, address in volatile.items():
         if key.endswith(".hwaddr") and (claim := view.get(CLAIMS, address, MACS)):
             id = claim.owner.partition(":")[2]
             if (holder := view.get(INSTANCES, id)) and are_separated(view, project, holder.project):
-                yield key, id
+                yield key
 
 
 def is_protected(key: str) -> bool:

@@ -19,7 +19,7 @@ from lxdnode.node.images import db as image_db
 from lxdnode.node.images import profiles as image_profiles
 from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.instances import db, snapshot_db
-from lxdnode.node.instances.config import instance_types, validation, vm_disks, volatile
+from lxdnode.node.instances.config import identity, instance_types, validation, vm_disks, volatile
 from lxdnode.node.instances.config.vm_state_policy import STATEFUL
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.placement import placement
@@ -218,10 +218,30 @@ def resolve_request(
         else (origin.config, origin.devices),
         is_new=request.source.type in ("image", "none"),
     )
+    if not wanted.is_new:
+        wanted = _without_identity(view, wanted, origin, request)
     is_new_vm = wanted.type != CONTAINER and wanted.is_new
     if is_new_vm and node.settings.flag(VM_STATEFUL) and STATEFUL not in _workload(view, node, project, request).config:
         wanted = replace(wanted, config={**wanted.config, STATEFUL: "true"})
     return wanted, origin
+
+
+def _without_identity(
+    view: View, wanted: db.InstanceSpec, origin: InstanceSource, request: CreateRequest
+) -> db.InstanceSpec:
+    """Remove what identifies the source from a copy. An instance that moves here from another server keeps it.
+
+    `lxc` repeats the settings of the source in its request. It includes the UUID and the generated MAC addresses only
+    for a move or a refresh.
+    """
+    source_uuid = request.config.get(volatile.UUID, "")
+    original = None
+    if request.source.type == "copy":
+        original = (origin.config | (volatile.split(request.config)[1] if source_uuid else {}), origin.devices)
+    elif not request.source.refresh and identity.without_generated(request.config) != request.config:
+        return wanted
+    copy = db.as_copy(wanted, original, identity.bridged_nics(view, wanted.project, wanted.devices))
+    return replace(copy, refreshed_from=source_uuid if request.source.refresh else "")
 
 
 async def create(

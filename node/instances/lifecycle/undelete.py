@@ -11,13 +11,24 @@ from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NotFound
 from lxdnode.node.instances import db, snapshot_db
 from lxdnode.node.instances.addresses.maas.registration import Registration
-from lxdnode.node.instances.config import validation
+from lxdnode.node.instances.config import identity, validation
+from lxdnode.node.instances.config.volatile import UUID
 from lxdnode.node.instances.intents import check_name_unused
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.machinery.locks import Action
 from lxdnode.node.members.db import name_of
 from lxdnode.node.projects import restrictions, trash
-from lxdnode.node.records.instances import KIND, READY_KEY, SNAPSHOTS, STATUS, Devices, Status, apply_profiles, expand
+from lxdnode.node.records.instances import (
+    KIND,
+    READY_KEY,
+    SNAPSHOTS,
+    STATUS,
+    Devices,
+    Expanded,
+    Status,
+    apply_profiles,
+    expand,
+)
 from lxdnode.node.records.profiles import PROFILES
 from lxdnode.node.records.projects import PROFILES_FEATURE, VOLUMES_FEATURE, effective_project
 from lxdnode.node.records.trash import Contents, Entry
@@ -102,6 +113,7 @@ class Undelete:
             if entry.type == "instance":
                 self._plan_volumes(tx, request, contents, result)
                 self._reserve(tx, request, "")
+                result.warnings += _identity_warnings(expand(tx, request.id), contents)
                 result.warnings += _volume_warnings(tx, request, contents, result)
                 result.warnings += validation.missing_networks(tx, request.project, expand(tx, request.id).devices)
             elif request.without_config or request.without_devices or request.without_profiles:
@@ -174,7 +186,7 @@ class Undelete:
             is_new=False,
             overlay_addresses=contents.overlay_addresses,
         )
-        db.reserve(tx, id, spec, self._lifecycle.host, operation)
+        db.reserve(tx, id, spec if name == saved.name else db.as_copy(spec), self._lifecycle.host, operation)
         for disk in _without_their_volumes(tx, id, contents):
             if disk.volume and disk.device in devices:
                 raise Invalid(
@@ -216,6 +228,14 @@ class Undelete:
                         await commit(partial(_register_snapshots, id=id, keys=[ids[one.name] for one in batch]))
                 await commit(confirm, undo=undo)
         await node.watermark.advance()
+
+
+def _identity_warnings(instance: Expanded, contents: Contents) -> Iterator[str]:
+    """Say so if a pending instance comes back as a copy, and loses settings that its user had made."""
+    saved = contents.instance
+    is_copy = contents.status and contents.status.volatile.get(UUID) != instance.local.get(UUID)
+    if saved and is_copy and (lost := identity.lost_traits(saved, instance.record)):
+        yield f"The instance is restored as a copy, which does not get back its {', '.join(lost)}"
 
 
 def _without_their_volumes(tx: Tx, id: str, contents: Contents) -> list[disks.Disk]:

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from itertools import combinations, count
-from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -16,69 +15,18 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.addresses import ports
 from lxdnode.node.networks import acls, used_by
 from lxdnode.node.networks import db as network_db
-from lxdnode.node.profiles import db as profile_db
-from lxdnode.node.projects import addresses, admission
+from lxdnode.node.projects import addresses
 from lxdnode.node.projects import db as project_db
 from lxdnode.node.reconcile import per_member_db
 from lxdnode.node.records.instances import INSTANCES, expand
-from lxdnode.node.records.networks import NETWORKS, NOUN, OVERLAY, PORT_BACKLOG, PORTS, Acl, Network, Port, ports_of
-from lxdnode.node.records.per_member import MemberState
+from lxdnode.node.records.networks import NETWORKS, NOUN, PORT_BACKLOG, PORTS, Acl, ports_of
 from lxdnode.node.store.tables import Tx
 from lxdnode.raft.fsm.state import apply
-from lxdnode.raft.fsm.transaction import TRANSACTION_LIMIT, Conflict, encode
-from tests.harness.fakes.container_db import HOST, ROOT, ContainerDatabase
+from lxdnode.raft.fsm.transaction import Conflict
+from tests.harness.fakes.container_db import HOST, ContainerDatabase
+from tests.harness.fakes.overlay_db import SUBNETS, Database, nic
 
-SUBNETS = {"ipv4.address": "10.0.0.1/16", "ipv6.address": "fd00::1/64"}
 MAC = "volatile.eth0.hwaddr"
-
-
-def nic(keys: dict[str, str] | None = None) -> dict[str, dict[str, str]]:
-    return {"eth0": {"type": "nic", "network": "net", **(keys or {})}}
-
-
-class Database(ContainerDatabase):
-    """A database with the overlay `net` and the bridge `lxdbr0`, and the restricted project `p` without networks."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.net = self.add_network("net", SUBNETS)
-        self.add_network("lxdbr0", {}, kind="bridge")
-        self.transact(lambda tx: project_db.create(tx, "p", "", {"features.networks": "true", "restricted": "true"}))
-        self.set_profile({}, "p")
-
-    def transact(self, rule: Callable[[Tx], Any]) -> Any:
-        def admitted(tx: Tx) -> None:
-            rule(tx)
-            admission.check_transaction(tx)
-            ports.update_affected(tx)
-            assert len(encode(tx.transaction("", "", 1))) < TRANSACTION_LIMIT
-
-        super().transact(admitted)
-
-    def add_network(self, name: str, config: dict[str, str], project: str = "default", kind: str = OVERLAY) -> str:
-        self.transact(lambda tx: network_db.begin(tx, Network(name=name, type=kind, config=config, project=project), 1))
-        id = self.view.get_by_name(NETWORKS, name, project)[0]
-        self.transact(lambda tx: per_member_db.finalize(NOUN, tx, id, []))
-        return id
-
-    def configure(self, config: dict[str, str], failure: str = "") -> None:
-        self.transact(lambda tx: network_db.replace(tx, self.net, "", SUBNETS | config, 1))
-        part = MemberState(state="created", reason=failure, seen=self.view.get_by_name(NETWORKS, "net")[1].version)
-        self.transact(lambda tx: per_member_db.report(NOUN, tx, self.net, 1, part))
-        self.transact(lambda tx: per_member_db.finalize(NOUN, tx, self.net, [1]))
-
-    def set_profile(self, devices: dict[str, dict[str, str]], project: str = "default") -> None:
-        self.transact(lambda tx: profile_db.replace(tx, project, "default", "", {}, ROOT | devices))
-
-    def port(self, id: str) -> Port:
-        return ports_of(self.view, id)["eth0"]
-
-    def prepare_creation(self, name: str, on_read: Callable[[], Any] | None = None) -> Tx:
-        tx = Tx(self.state, on_read)
-        instance_db.reserve(tx, name, instance_db.InstanceSpec(name, devices=nic()), HOST, "")
-        admission.check_transaction(tx)
-        ports.update_affected(tx)
-        return tx
 
 
 @pytest.fixture
@@ -159,7 +107,7 @@ def test_copy_cannot_start_with_the_static_address_of_its_original(db: Database)
 def test_imported_and_refreshed_copy_has_its_own_mac(db: Database) -> None:
     db.create("a", devices=nic())
     original = expand(db.view, "a").local
-    db.create("b", devices=nic(), config=original)
+    db.create("b", devices=nic(), config=original, is_new=False)
     port = db.port("b")
     db.update("b", config=original)
     assert db.port("b") == port
