@@ -1,4 +1,4 @@
-"""Keep a client from reaching volumes, profiles and images through an instance that it controls.
+"""Keep a client from reaching volumes, profiles, images and stacks through an instance that it controls.
 
 This compares records instead of requests, so it covers copies, imports and restores too. A move to another member
 changes no disk, and is committed by that member, so its request is checked with `may_attach` instead.
@@ -16,6 +16,7 @@ from lxdnode.node.auth import trust
 from lxdnode.node.auth.grants import NO_ACCESS, Entitlement
 from lxdnode.node.auth.identity import Identity
 from lxdnode.node.errors import Forbidden
+from lxdnode.node.records import stacks
 from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, Instance, expanded_value
 from lxdnode.node.records.profiles import PROFILES, Profile
 from lxdnode.node.records.projects import VOLUMES_FEATURE, effective_project
@@ -37,6 +38,9 @@ def check_transaction(tx: Tx) -> None:
         elif table == INSTANCES.name and (instance := tx.get(INSTANCES, id)):
             old = tx.peek.get(INSTANCES, id)
             _check_volumes(tx, old, instance)
+            if (stacks.key_of(old) if old else None) != stacks.key_of(instance):
+                _check_stack(tx, id, instance)
+                _check_stack(tx, id, old)
             if _rolled_back(tx.peek, instance) - _rolled_back(
                 tx.peek, old if old and old.project == instance.project else None
             ):
@@ -59,6 +63,21 @@ def _check_volumes(tx: Tx, old: Instance | Profile | None, new: Instance | Profi
         raise Forbidden(
             f'not authorized: attaching volume "{min(added)[1]}" needs can_edit_storage_volumes on project '
             f'"{new.project}": ask an administrator'
+        )
+
+
+def _check_stack(tx: Tx, id: str, instance: Instance | None) -> None:
+    """Refuse to let an instance join or leave its stack, unless the client may edit the stack's other instances.
+
+    An instance of a stack can share the names of the others, is frozen with them, and can prevent their failover.
+    """
+    if instance is None or not (stack := stacks.name_of(instance)):
+        return
+    others = (other for other in stacks.instance_ids(tx, instance.project, stack) if other != id)
+    if not all(_allows(tx, Entitlement.EDIT, instance.project, other) for other in others):
+        raise Forbidden(
+            f'not authorized: joining or leaving the stack "{stack}" needs can_edit on each of its instances: ask an '
+            "administrator"
         )
 
 
@@ -128,5 +147,6 @@ def _volumes(record: Instance | Profile) -> set[tuple[str, str, str, bool]]:
     }
 
 
-def _allows(tx: Tx, entitlement: Entitlement, project: str) -> bool:
-    return (trust.grants(tx.peek, Identity.parse(origin.get().client)) or NO_ACCESS).allows(entitlement, project)
+def _allows(tx: Tx, entitlement: Entitlement, project: str, instance: str = "") -> bool:
+    grants = trust.grants(tx.peek, Identity.parse(origin.get().client)) or NO_ACCESS
+    return grants.allows(entitlement, project, instance)
