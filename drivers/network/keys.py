@@ -28,6 +28,7 @@ from lxdnode.drivers.config import (
     or_keywords,
     parse_integer,
     port,
+    stack_name,
 )
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.network import fan as fans
@@ -241,6 +242,8 @@ OVERLAY = Table(
         Key("ipv6.dhcp.stateful", boolean, default="false", doc="Whether to use only DHCPv6, without SLAAC."),
         Key("ipv6.nat", boolean, default="true", doc="Whether instances can connect to the outside, through NAT."),
         Key("security.acls", doc="Comma-separated network ACLs that filter the traffic of every NIC."),
+        Key("stack.name", stack_name, live=True,
+            doc="The stack that the network belongs to. Instances of other projects then cannot use the network."),
         *(key for key in NETWORK if key.name.startswith(_AS_ON_BRIDGES)),
     ],
     _UNSUPPORTED,

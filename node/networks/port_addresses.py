@@ -26,8 +26,8 @@ _STATEFUL = "ipv6.dhcp.stateful"
 
 
 def settings(network: Network) -> list[str]:
-    """Return the values of an overlay's keys that can change the addresses or aliases of existing ports."""
-    keys = ("ipv4.address", "ipv6.address", "ipv6.dhcp", _STATEFUL, "dns.domain", "dns.mode")
+    """Return the values of an overlay's keys that can change or forbid existing ports."""
+    keys = ("ipv4.address", "ipv6.address", "ipv6.dhcp", _STATEFUL, "dns.domain", "dns.mode", "stack.name")
     return [network.config.get(key, "") for key in keys]
 
 

@@ -21,10 +21,12 @@ from lxdnode.drivers.storage.snapshot_keys import is_never
 from lxdnode.node.errors import Forbidden
 from lxdnode.node.members.db import is_clustered
 from lxdnode.node.projects.keys import PROJECT_KEYS, parse_id_ranges
+from lxdnode.node.records import stacks
 from lxdnode.node.records.instance_keys import DEFAULT_FAILOVER_INTERVAL
 from lxdnode.node.records.members import settings_of
 from lxdnode.node.records.networks import (
     OVERLAY,
+    find_network,
     find_network_id,
     find_nic_network,
     network_project,
@@ -331,6 +333,8 @@ def check_mount_options(project: Project, subject: str, options: str) -> None:
 
 def allows_network(view: View, project: Project, name: str) -> bool:
     """Return whether a project can see and use a managed network or a host interface."""
+    if stacks.is_closed_to(find_network(view, name, project.name), project.name):
+        return False
     if not is_restricted(project):
         return True
     mode, listed = _setting(project, _NIC), split_list(_setting(project, _NETWORKS))
@@ -394,6 +398,8 @@ def _check_nic(view: View, project: Project, device: Device) -> None:
         if network.project == DEFAULT_PROJECT and any(map(nic.get, ACL_KEYS)):
             raise _Violation("ACLs on the NICs of a shared network are forbidden, as they could override its own", _NIC)
         _check_acl_count(nic)
+    if stacks.is_closed_to(network, project.name):
+        raise _Violation("The network belongs to a stack of another project", _NIC)
     if parent and not allows_network(view, project, parent):
         raise _Violation("Network not allowed in project", _NETWORKS)
     # A routed NIC needs no parent to reach, and to take addresses from, any network of the host.

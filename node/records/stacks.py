@@ -8,12 +8,18 @@ such as Terraform would each have to learn, while they all carry an instance's k
 
 from lxdnode.node.records.instance_keys import STACK
 from lxdnode.node.records.instances import INSTANCES, Instance
+from lxdnode.node.records.networks import Network
 from lxdnode.node.store.tables import View
 
 
 def name_of(instance: Instance) -> str:
     """Return the name of an instance's stack, or "" if the instance belongs to no stack."""
     return instance.config.get(STACK, "")
+
+
+def key_of(instance: Instance) -> tuple[str, str]:
+    """Return (project, name) of an instance's stack, which identifies the stack in the cluster."""
+    return instance.project, name_of(instance)
 
 
 def reference(project: str, name: str) -> str:
@@ -32,3 +38,15 @@ def instance_ids(view: View, project: str, name: str) -> list[str]:
 def instances(view: View, project: str, name: str) -> dict[str, Instance]:
     """Return the records of the instances of `instance_ids`, by ID."""
     return {id: record for id in instance_ids(view, project, name) if (record := view.get(INSTANCES, id))}
+
+
+def member_of(view: View, project: str, name: str) -> int | None:
+    """Return the ID of the cluster member that a stack is on, or None if there is no such stack."""
+    records = (record for record in instances(view, project, name).values() if record.phase != "deleting")
+    first = min(records, key=lambda record: record.phase == "pending", default=None)
+    return first.member if first else None
+
+
+def is_closed_to(network: Network | None, project: str) -> bool:
+    """Return whether a network belongs to a stack of another project. Projects can share the networks of `default`."""
+    return network is not None and bool(network.config.get(STACK)) and network.project != project

@@ -13,6 +13,7 @@ from lxdnode.drivers.network import acl
 from lxdnode.node.errors import AlreadyExists, Invalid, error_context
 from lxdnode.node.instances.config import volatile
 from lxdnode.node.networks import acls, nic_aliases, port_addresses, used_by
+from lxdnode.node.records import stacks
 from lxdnode.node.records.instances import INSTANCES, STATUS, Devices, Expanded, Status, expand, profile_users
 from lxdnode.node.records.networks import (
     NETWORKS,
@@ -228,6 +229,8 @@ def _overlays(view: View, instance: Expanded) -> dict[str, str]:
 
 def _port(tx: Tx, instance: Expanded, device: str, network: str, previous: Port | None, released: list[str]) -> Port:
     nic = instance.devices[device]
+    if stacks.is_closed_to(tx.get(NETWORKS, network), instance.project):
+        raise Invalid(f'The network "{nic["network"]}" belongs to a stack of another project. Use another network')
     acls.of_network(tx, nic, instance.project)
     port = Port(
         network=network,
