@@ -49,7 +49,7 @@ from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.replication import ImageReplicator
 from lxdnode.node.instance_manager import InstanceManager
-from lxdnode.node.instances import failover_policy, logs
+from lxdnode.node.instances import failover_policy, logs, stack_rules
 from lxdnode.node.instances.addresses import ports
 from lxdnode.node.instances.driver.idmap_shift import VolumeShifter
 from lxdnode.node.instances.driver.interface import Drivers
@@ -392,6 +392,7 @@ def _admit(tx: Tx) -> None:
     """Enforce the rules that hold for every transaction, whichever request it comes from."""
     phases.check_transaction(tx)
     attachments.check_transaction(tx)
+    stack_rules.check_transaction(tx)
     admission.check_transaction(tx)
     ports.update_affected(tx)
     failover_policy.check_transaction(tx)

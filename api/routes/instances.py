@@ -258,12 +258,14 @@ def _for_caller(request: ApiRequest, origin: source.RemoteImageSource) -> source
     return replace(origin, source=msgspec.structs.replace(origin.source, restricted=not request.caller.is_admin))
 
 
-def _resolve_target(request: ApiRequest, view: View, workload: placement.Workload) -> int:
+def _resolve_target(
+    request: ApiRequest, view: View, workload: placement.Workload, *companions: placement.Workload
+) -> int:
     """Return the ID of the member that `target` selects, for a request that is forwarded to that member."""
     target = request.query["target"]
     if request.caller.member is not None and target.startswith(placement.GROUP_PREFIX):
         return request.node.member  # The forwarding member has chosen.
-    return placement.resolve_target(view, request.node, workload, target)
+    return placement.resolve_target(view, request.node, workload, target, companions=companions)
 
 
 def _authorize_source(request: ApiRequest, requested: Source) -> None:
@@ -453,7 +455,7 @@ async def rename_or_move_instance(request: ApiRequest) -> Response:
         not is_local_move
         and body.migration
         and request.query.get("target")
-        and (taken := await _move_from_offline_member(request, body.name))
+        and (taken := await _move_from_offline_member(request, body))
     ):
         return taken
     instance = await find_local_instance(request)
@@ -497,7 +499,7 @@ def _authorize_move(request: ApiRequest, body: InstancePost) -> None:
 
 
 def _rest_of_group(request: ApiRequest, instance: Expanded) -> list[Expanded]:
-    """Return the instances with which one shares local volumes, or raise Forbidden unless the client may move each."""
+    """Return the other instances of an instance's group, or raise Forbidden unless the client may move each."""
     others = [one for one in groups.of(request.node.store.view(), instance) if one.id != instance.id]
     for one in others:
         request.require(Entitlement.EDIT, instance=one.name)
@@ -584,7 +586,7 @@ def _check_new_name(view: View, instance: Expanded, project: str, name: str) -> 
         name_reservations.check_free(view, qualify(project, name), instance.id)
 
 
-async def _move_from_offline_member(request: ApiRequest, name: str) -> Response | None:
+async def _move_from_offline_member(request: ApiRequest, body: InstancePost) -> Response | None:
     """Move an instance on shared storage away from an offline member, which takes no part in the move.
 
     Returns None if the member is reachable or the storage is not shared.
@@ -593,21 +595,29 @@ async def _move_from_offline_member(request: ApiRequest, name: str) -> Response 
     instances = request.services.instances
     instance = expand(view, instance_db.find(view, request.project, request.arguments["name"]))
     is_reachable = instance.record.member in {*request.node.members.reachable(), request.node.member}
-    if is_reachable or not instances.move_source.is_shared(instance.id):
+    if is_reachable:
         return None
-    target = _resolve_target(request, view, placement.Workload.of(instance))
+    others = _rest_of_group(request, instance) if body.with_group else []
+    group = [instance, *others]
+    if not all(instances.move_source.is_shared(other.id) for other in group):
+        return None
+    target = _resolve_target(request, view, *map(placement.Workload.of, group))
     if target != request.node.member:
         return forward(request, target)
-    if reason := _forbidden_targets(request, view, [instance]).get(target):
+    if reason := _forbidden_targets(request, view, group).get(target):
         raise Forbidden(reason)
-    namesakes = move_volumes.namesake_ids(view, [instance], target)
-    new, requestor = name or instance.name, request.caller.author
-    return start_operation(
-        request,
-        "Moving instance",
-        instance.name,
-        lambda op: instances.move_target.take_from_offline_member(instance.id, new, op.id, requestor, namesakes),
-    )
+    ids = [other.id for other in others]
+    move_volumes.check_whole_stack(view, instance, target, ids)
+    namesakes = move_volumes.namesake_ids(view, group, target)
+    name = body.name or instance.name
+
+    async def take(operation: Operation) -> None:
+        requestor = request.caller.author
+        await instances.move_target.take_from_offline_member(instance.id, name, operation.id, requestor, namesakes, ids)
+        moved = sorted([name, *(other.name for other in others)])
+        operation.update(metadata={"instances": moved, "location": name_of(view, target), "notice": ""})
+
+    return start_operation(request, "Moving instance", instance.name, take)
 
 
 def _forbidden_targets(request: ApiRequest, view: View, group: Sequence[Expanded]) -> dict[int, str]:

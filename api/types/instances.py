@@ -102,7 +102,8 @@ class InstancePost(msgspec.Struct):
 
     `live` (the default) includes the state of running processes. `pool` and `project` move it within this server.
     A move can override `config`, `devices` and `profiles`. Go clients send these three names capitalized.
-    `with_group` moves the instances with which it shares local volumes to the member `target` too, by a restart.
+    `with_group` moves its stack, and the instances that share its local volumes, to the member `target` too, by a
+    restart.
     """
 
     name: Name = ""

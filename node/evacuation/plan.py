@@ -30,7 +30,7 @@ class Decision:
         mode: One of `policy.MODES`, or `FAIL` if the instance should move but cannot.
         target: ID of the member that it moves to, or 0.
         reason: Why it does not move, or why a virtual machine does not move live or is paused for long.
-        others: IDs of the instances that move with it, because they share volumes.
+        others: IDs of the instances that move with it, because they are in its group.
     """
 
     mode: str
@@ -113,7 +113,7 @@ def decide(
             return Decision(policy.STOP, reason=". ".join(reasons))
         return Decision(FAIL, reason=". ".join([*reasons, "To stop the instance instead, set cluster.evacuate=stop"]))
     if others:
-        reason = f"It shares a volume with {groups.names(others)}, so they move together"
+        reason = f"It {groups.describe_tie(instance, others)}, so they move together"
         return Decision(mode, target, reason, tuple(one.id for one in others))
     is_live = requested == policy.LIVE_MIGRATE and instance.status.state != STOPPED
     if is_live and live_obstacle:
@@ -130,7 +130,7 @@ def decide(
 def _keep_group(view: View, instance: Expanded, others: list[Expanded], override: str) -> Decision | None:
     """Decide about an instance whose group cannot move by a restart. Return None if it can."""
     for one in (instance, *others):
-        subject = "It" if one is instance else f'It shares a volume with "{one.name}", which'
+        subject = "It" if one is instance else f"It {groups.describe_tie(instance, [one])}, which"
         mode = policy.requested_mode(one, override)
         if mode in policy.STOP_MODES or (mode == policy.AUTO and policy.host_dependency(view, one)):
             reason = f"{subject} stays on its member"
@@ -138,7 +138,7 @@ def _keep_group(view: View, instance: Expanded, others: list[Expanded], override
                 return Decision(policy.STOP, reason=reason)
             return Decision(FAIL, reason=f"{reason}. To stop the instance instead, set cluster.evacuate=stop")
         if mode == policy.LIVE_MIGRATE and one.status.state != STOPPED:
-            reason = f"{subject} cannot be live-migrated with a shared volume"
+            reason = f"{subject} cannot be live-migrated together with other instances"
             return Decision(FAIL, reason=f"{reason}. To restart it instead, set cluster.evacuate=migrate")
         if reason := policy.backup_obstacle(view, one.id):
             return Decision(FAIL, reason=reason if one is instance else f"{subject} cannot move. {reason}")

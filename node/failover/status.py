@@ -64,7 +64,7 @@ class FailoverStatus(msgspec.Struct):
             transfers fail or a pool is full. One that would fail over, but does not serve where it is, is `Down`,
             `Restarting` or `Unhealthy`.
         message: Why it is not `Protected`, or that slow transfers lengthen its interval.
-        group: The other instances that share local volumes with it, and so fail over with it.
+        group: The other instances that fail over with it: its stack, and those that share local volumes.
         standby: The member that has or receives the replica. It is "" on shared storage.
         unencrypted_pool: A pool that is encrypted on the instance's member, but not on the standby, or "".
         full_pool: The pool that is full on its member, or else has no room on its standby, or null.

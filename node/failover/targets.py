@@ -1,6 +1,6 @@
 """Choose the member that takes over an instance."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
 from lxdnode.node.errors import NodeError
 from lxdnode.node.evacuation.policy import STOP_MODES
@@ -36,16 +36,7 @@ def choose_target(node: Node, instance: Expanded, targets: Mapping[str, int], ex
     responding = node.members.reachable() - {instance.record.member}
     reachable = responding - node.members.stopping()
     if not failover_policy.needs_replica(view, instance):
-        waiting = (id for id in targets if (other := view.get(INSTANCES, id)) and other.member != targets[id])
-        return placement.choose_member(
-            view,
-            node,
-            failover_policy.workload(instance),
-            exclude=exclude,
-            among={member for member in reachable if not failover_policy.failed_pool(instance, node.members, member)},
-            planned=[(targets[id], failover_policy.workload(expand(view, id))) for id in waiting],
-            needs_memory=False,
-        )
+        return _choose_for_shared_storage(node, groups.of(view, instance), targets, reachable - set(exclude))
     reasons = []
     obstacles = replica_db.standby_obstacles(view, instance, node.members)
     obstacles |= dict.fromkeys(exclude, "has failed to start it")
@@ -65,3 +56,29 @@ def choose_target(node: Node, instance: Expanded, targets: Mapping[str, int], ex
         else:
             return member
     raise NodeError("; ".join(reasons) or "it has no complete replica")
+
+
+def _choose_for_shared_storage(
+    node: Node, group: Sequence[Expanded], targets: Mapping[str, int], candidates: Collection[int]
+) -> int:
+    """Return the best of the `candidates` for a group that needs no replica. `targets` is as for `choose_target`."""
+    view = node.store.view()
+    usable = {
+        member
+        for member in candidates
+        if not any(failover_policy.failed_pool(instance, node.members, member) for instance in group)
+    }
+    # The leader plans one instance after the other, and the whole group must get the target of the first.
+    if chosen := usable.intersection(targets.get(instance.id) for instance in group):
+        return min(chosen)
+    waiting = (id for id in targets if (other := view.get(INSTANCES, id)) and other.member != targets[id])
+    workload, *companions = map(failover_policy.workload, group)
+    return placement.choose_member(
+        view,
+        node,
+        workload,
+        among=usable,
+        planned=[(targets[id], failover_policy.workload(expand(view, id))) for id in waiting],
+        needs_memory=False,
+        companions=companions,
+    )

@@ -14,7 +14,8 @@ from lxdnode.node.instances import groups
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.members import Members
-from lxdnode.node.records.instance_keys import FAILOVER, FAILOVER_STANDBY
+from lxdnode.node.records import stacks
+from lxdnode.node.records.instance_keys import FAILOVER, FAILOVER_STANDBY, STACK
 from lxdnode.node.records.instances import INSTANCES, Expanded, Instance, expand, expanded_value
 from lxdnode.node.records.networks import find_nic_network
 from lxdnode.node.records.profiles import PROFILES
@@ -89,8 +90,10 @@ def should_run(instance: Expanded) -> bool:
 
 
 def needs_replica(view: View, instance: Expanded) -> bool:
-    """Return whether any of an instance's volumes is not on shared storage."""
-    return any(is_replicated(view, pool) for pool in pools_of(instance))
+    """Return whether any volume of an instance's group is not on shared storage."""
+    if any(is_replicated(view, pool) for pool in pools_of(instance)):
+        return True
+    return any(is_replicated(view, pool) for other in groups.of(view, instance) for pool in pools_of(other))
 
 
 def workload(instance: Expanded) -> placement.Workload:
@@ -183,18 +186,21 @@ def _cannot_share(disk: disks.Disk, instance: Expanded, other: Expanded) -> str:
     """Return why two instances that attach a volume are no group, as the rest of a sentence about it, or ""."""
     if other.project != instance.project:
         return "is also attached to an instance of another project"
-    return f"is on shared storage, and is also attached to {other.name}" if disk.is_shared else ""
+    stack = stacks.name_of(instance.record)
+    if disk.is_shared and not (stack and stack == stacks.name_of(other.record)):
+        return f"is on shared storage, and is also attached to {other.name}, which is not in the same stack"
+    return ""
 
 
 def _sharing_obstacle(view: View, instance: Expanded, group: list[Expanded]) -> str:
-    """Return why an instance's volumes, or the instances that share them, cannot come along, or ""."""
+    """Return why an instance's volumes, or the other instances of its group, cannot come along, or ""."""
 
     def find() -> list[tuple[Expanded, str]]:
         return [(one, obstacle(view, one) or volume_obstacle(view, one)) for one in group]
 
     for other, reason in groups.once(view, group, _sharing_obstacle, find) if len(group) > 1 else ():
         if reason and other.id != instance.id:
-            return f'it shares a volume with "{other.name}", which cannot fail over: {reason}'
+            return f"it {groups.describe_tie(instance, [other])}, which cannot fail over: {reason}"
     return volume_obstacle(view, instance)
 
 
@@ -214,14 +220,18 @@ def configured_standby(group: Iterable[Expanded]) -> str:
 def check(tx: Tx, id: str) -> None:
     """Raise Invalid if an instance asks for failover, but could not start on another member.
 
-    The others of its group need not ask for it yet, because clients change one instance at a time.
+    Instances that merely share a volume with it need not ask for failover yet, because clients change one instance at
+    a time. What is protected already stays changeable while the cluster lacks members, as after a site's recovery.
     """
     view = tx.preview()
     instance = expand(view, id)
     if not is_requested(view, instance.record):
         return
     group = groups.of(view, instance)
-    reason = cluster_obstacle(view, instance) or obstacle(view, instance) or _sharing_obstacle(view, instance, group)
+    earlier = (tx.peek.get(INSTANCES, other.id) for other in (instance, *groups.in_stack(view, instance)))
+    was_protected = any(record and is_requested(tx.peek, record) for record in earlier)
+    reason = "" if was_protected else cluster_obstacle(view, instance)
+    reason = reason or obstacle(view, instance) or _sharing_obstacle(view, instance, group)
     if reason:
         raise Invalid(f'Instance "{instance.name}" cannot have {FAILOVER}=true: {reason}')
     standby = instance.config.get(FAILOVER_STANDBY)
@@ -232,7 +242,7 @@ def check(tx: Tx, id: str) -> None:
     differing = [one for one in group if standby and one.config.get(FAILOVER_STANDBY, "") not in ("", standby)]
     if differing:
         raise Invalid(
-            f'Instance "{instance.name}" shares a volume with {groups.names(differing)}, so they have one standby. '
+            f'Instance "{instance.name}" {groups.describe_tie(instance, differing)}, so they have one standby. '
             f"Unset {FAILOVER_STANDBY} there first"
         )
 
@@ -279,7 +289,7 @@ def _attachments(instance: Expanded) -> object:
 
 
 def _relevant(instance: Expanded) -> object:
-    keys = (instance.config.get(key) for key in (FAILOVER, FAILOVER_STANDBY))
+    keys = (instance.config.get(key) for key in (FAILOVER, FAILOVER_STANDBY, STACK))
     return (*keys, instance.devices, instance.record.pool, instance.record.ephemeral)
 
 

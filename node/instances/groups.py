@@ -53,7 +53,7 @@ def _find(view: View, instance: Expanded) -> Mapping[str, Expanded]:
         related = [user for volume in volumes for user in _sharing(view, instance, volume)]
         if (stack := stacks.name_of(current.record)) not in seen_stacks:
             seen_stacks.add(stack)
-            related += _in_stack(view, instance, stack)
+            related += in_stack(view, current)
         for other in related:
             if other.id not in group:
                 group[other.id] = other
@@ -81,11 +81,13 @@ def _sharing(view: View, instance: Expanded, volume: str) -> Sequence[Expanded]:
     return source.cached((_sharing, volume, place), find)
 
 
-def _in_stack(view: View, instance: Expanded, stack: str) -> list[Expanded]:
-    """Return the instances of a stack that are in an instance's project and on its member."""
-    # Read through a transaction, this would conflict with every start and stop in the stack.
-    source = view.peek if isinstance(view, Tx) else view
-    found = (expand(source, id) for id in stacks.instances(source, instance.project, stack))
+def in_stack(view: View, instance: Expanded) -> list[Expanded]:
+    """Return the instances of an instance's stack, except those that are being created or deleted."""
+    if not (stack := stacks.name_of(instance.record)):
+        return []
+    ids = stacks.instances(view, instance.project, stack)  # A transaction must conflict with an instance that joins.
+    source = view.peek if isinstance(view, Tx) else view  # It need not conflict with a start or a stop.
+    found = (expand(source, id) for id in ids if source.get(INSTANCES, id))
     return [other for other in found if other.record.member == instance.record.member and _is_settled(other)]
 
 
@@ -129,3 +131,13 @@ async def start_in_order(instances: Iterable[Expanded], start: Callable[[str], A
 def names(instances: Iterable[Expanded], *, without: Expanded | None = None) -> str:
     """Return the sorted names of instances for a message."""
     return ", ".join(sorted(one.name for one in instances if without is None or one.id != without.id))
+
+
+def describe_tie(instance: Expanded, others: Sequence[Expanded]) -> str:
+    """Say why an instance is in one group with others, as a predicate such as `shares a volume with db`."""
+    stack = stacks.name_of(instance.record)
+    if stack and all(stacks.name_of(other.record) == stack for other in others):
+        return f'is in the stack "{stack}" with {names(others)}'
+    if any(stacks.name_of(other.record) for other in (instance, *others)):
+        return f"is tied to {names(others)} by a stack or a shared volume"
+    return f"shares a volume with {names(others)}"

@@ -1,7 +1,7 @@
 """The target side of an instance's move: fetch its data from the source member, and take it over."""
 
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -29,7 +29,7 @@ from lxdnode.node.members.peers import Peers
 from lxdnode.node.moves import db as move_db
 from lxdnode.node.moves import live_sync
 from lxdnode.node.moves.recovery import MoveRecovery, get_instance, transact
-from lxdnode.node.moves.volumes import Carried, check_namesakes
+from lxdnode.node.moves.volumes import Carried, check_namesakes, check_whole_stack
 from lxdnode.node.records.failover import VolumeRef
 from lxdnode.node.records.instances import Expanded, expand
 from lxdnode.node.records.projects import qualify
@@ -109,20 +109,35 @@ class MoveTarget:
         self._recovery = recovery
 
     async def take_from_offline_member(
-        self, id: str, name: str, operation: str, requestor: str, namesakes: list[str]
+        self, id: str, name: str, operation: str, requestor: str, namesakes: list[str], others: Sequence[str] = ()
     ) -> None:
-        """Take over an instance on a shared pool from a member that is offline. See `HandoverRequest` for `namesakes`.
+        """Take over an instance on a shared pool from a member that is offline.
+
+        Args:
+            namesakes: See `HandoverRequest`.
+            others: IDs of the rest of the instance's stack. All instances are taken over in one commit.
 
         Raises:
             DriverError: The other host still has the volumes in use.
         """
         await self._node.wait_until_ready()
         instance = get_instance(self._node, id)
-        handover = HandoverRequest(instance.member, instance.name, operation, namesakes=namesakes)
-        begin = partial(move_db.begin, id=id, name=name, operation=operation, is_abandoned=True)
+        request = partial(
+            HandoverRequest, instance.member, operation=operation, namesakes=namesakes, group=[id, *others]
+        )
+        companions = {other: request(get_instance(self._node, other).name, waits=True) for other in others}
+        handover = request(instance.name, companions=companions)
+
+        def begin(tx: Tx) -> None:
+            move_db.begin(tx, id, name, operation, is_abandoned=True)
+            for other, companion in companions.items():
+                move_db.begin(tx, other, companion.name, operation, is_abandoned=True)
+
         self._node.store.dry_run(begin)
-        async with self._shared_move_intent(id, "take", handover):
+        async with self._shared_move_intent({id: handover} | companions, "take"):
             await transact(self._node, requestor, begin)
+            for other, companion in companions.items():
+                await self._take_shared(other, companion)
             await self._take_shared(id, handover)
         await self._rename(id, name, requestor)
 
@@ -142,7 +157,7 @@ class MoveTarget:
         await self._node.wait_until_ready()
         await self._node.store.catch_up()
         if self._storage.shared.is_shared(get_instance(self._node, id).pool):
-            async with self._shared_move_intent(id, "receive", request):
+            async with self._shared_move_intent({id: request}, "receive"):
                 await self._take_shared(id, msgspec.structs.replace(request, name=get_instance(self._node, id).name))
             await self._rename(id, request.name, f"member:{request.member}")
         else:
@@ -150,15 +165,21 @@ class MoveTarget:
 
     @asynccontextmanager
     async def _shared_move_intent(
-        self, id: str, side: Literal["receive", "take"], request: HandoverRequest
+        self, requests: Mapping[str, HandoverRequest], side: Literal["receive", "take"]
     ) -> AsyncIterator[None]:
-        """Lock an instance and keep a crash recovery record while the block takes it over on a shared pool."""
+        """Lock instances and keep their crash recovery records while the block takes them over on a shared pool.
+
+        Args:
+            requests: The request for each instance, by ID. Any but the first are companions of the first.
+        """
+        id, request = next(iter(requests.items()))
         async with self._locked(id, request), Rollback() as undo:
-            earlier = self._node.local_state.get(MOVES, id)
-            if earlier and earlier.volumes:
-                await self._recovery.remove_local_data(id, earlier)
-            undo.add("finalize the move", self._recovery.finalize_in_background, id)
-            await self._write_intent(id, side, get_instance(self._node, id).qualified_name, request)
+            for taken, own in requests.items():
+                earlier = self._node.local_state.get(MOVES, taken)
+                if earlier and earlier.volumes:
+                    await self._recovery.remove_local_data(taken, earlier)
+                undo.add("finalize the move", self._recovery.finalize_in_background, taken)
+                await self._write_intent(taken, side, get_instance(self._node, taken).qualified_name, own)
             yield
         if request.waits:
             self._recovery.finalize_in_background(id)  # Cleans up if the commit never comes.
@@ -423,6 +444,7 @@ class MoveTarget:
         move_db.check_target(tx, id, host.member)
         # `peek` lacks the volumes that this transaction has already moved here for other instances of the group.
         check_namesakes(tx.peek, expand(tx, id), host.member, request.namesakes)
+        check_whole_stack(tx, expand(tx.peek, id), host.member, request.group)
         if request.volumes or len(request.group) > 1:
             move_db.carry_volumes(tx, id, host.member, request.volumes, request.group, request.namesakes)
         move_db.complete(tx, id, request.name, request.operation, host, live=request.live)

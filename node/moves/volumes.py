@@ -1,4 +1,4 @@
-"""Decide which custom volumes move together with an instance (doc/backups-and-moves.md, "Attached volumes")."""
+"""Decide which volumes and other instances move together with an instance (doc/backups-and-moves.md)."""
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
@@ -8,6 +8,7 @@ from lxdnode.node.errors import Invalid
 from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.members.db import hosts, members, name_of
+from lxdnode.node.records import stacks
 from lxdnode.node.records.failover import VolumeRef
 from lxdnode.node.records.instances import Expanded
 from lxdnode.node.records.projects import project_flag
@@ -88,8 +89,10 @@ def carried(
         planned: IDs of volumes on the target that the instance is already known to use instead of its present ones.
 
     Raises:
-        Invalid: A volume can neither move nor stay, or the volume of the target does not suit the disk.
+        Invalid: A volume can neither move nor stay, the volume of the target does not suit the disk, or a part of the
+            instance's stack would stay behind.
     """
+    check_whole_stack(view, instance, target, group)
     needs_all = needs_all or len(group) > 1 or failover_policy.is_requested(view, instance.record)
     found = {}
     for disk in disks.local(view, instance):
@@ -111,6 +114,17 @@ def carried(
             found[id] = [*parts, VolumeRef(id, pool, Kind.CUSTOM, to_driver_volume(volume).name)]
     _check_namesakes_attachable(view, instance, target)
     return [found[id] for id in sorted(found)]
+
+
+def check_whole_stack(view: View, instance: Expanded, target: int, group: Collection[str]) -> None:
+    """Raise Invalid unless the rest of an instance's stack is among the IDs `group`, which move with the instance."""
+    if any(other.id != instance.id and other.id not in group for other in groups.in_stack(view, instance)):
+        stack = stacks.name_of(instance.record)
+        command = f"lxd-node move {instance.name} --target {name_of(view, target)}{project_flag(instance.project)}"
+        raise Invalid(
+            f'Instance "{instance.name}" cannot move on its own, because the stack "{stack}" runs on one member. To '
+            f'move the whole stack, run "{command}"'
+        )
 
 
 def _check_namesakes_attachable(view: View, instance: Expanded, target: int) -> None:
@@ -158,7 +172,7 @@ def _find_obstacles(view: View, group: Sequence[Expanded], needs_all: bool) -> d
 def must_move_with(view: View, instance: Expanded, target: int = 0, *, needs_all: bool = False) -> list[Expanded]:
     """Return the other instances that have to come along to the member `target`, or to any if that is 0.
 
-    That is the rest of an instance's group, unless it shares only caches which that member has too.
+    That is the rest of an instance's group, unless they are tied only by caches which that member has too.
     """
     others = [one for one in groups.of(view, instance) if one.id != instance.id]
     if not others:

@@ -6,10 +6,11 @@ from unittest.mock import AsyncMock, MagicMock
 
 import msgspec
 
+from lxdnode.drivers.config import without_empty
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.node.failover import replica_db, takeover_db
 from lxdnode.node.instances import db as instance_db
-from lxdnode.node.instances import failover_policy
+from lxdnode.node.instances import failover_policy, stack_rules
 from lxdnode.node.machinery.locks import Locks
 from lxdnode.node.records.failover import LEASES, REPLICAS, TAKEOVERS, Copy, Lease, Replica
 from lxdnode.node.records.instances import INSTANCES, Expanded, Instance, expand
@@ -49,11 +50,24 @@ class Database:
     def commit(self, func: Callable[[Tx], object]) -> None:
         tx = Tx(self.view.state)
         func(tx)
+        stack_rules.check_transaction(tx)
         failover_policy.check_transaction(tx)
         self._apply(tx)
 
     def change(self, name: str, **fields: object) -> None:
         self.commit(lambda tx: tx.put(INSTANCES, name, msgspec.structs.replace(self[name].record, **fields)))
+
+    def configure(self, names: str, keys: Mapping[str, str]) -> None:
+        """Set keys of some instances in one transaction, as an update does. An empty value unsets a key."""
+
+        def put_all(tx: Tx) -> None:
+            for name in names:
+                old = self[name].record
+                instance_db.put(
+                    tx, name, old, msgspec.structs.replace(old, config=without_empty(old.config | dict(keys)))
+                )
+
+        self.commit(put_all)
 
     def __getitem__(self, name: str) -> Expanded:
         return expand(self.view, name)

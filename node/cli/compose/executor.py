@@ -153,9 +153,15 @@ class Executor:
             config={key: value for key, value in service.config.items() if key not in later},
             devices={name: device for name, device in service.devices.items() if "pool" not in device},
         )
+        if not plan.owned_instances(stack.owner, site):
+            # The daemon places the first instance, and with it the stack, where this disk is. A restricted client
+            # may not name that member. The step that attaches the service's own volumes removes the disk.
+            for volume in plan.kept_volumes(stack, site)[:1]:
+                disk = {"type": "disk", "pool": volume["pool"], "source": volume["name"], "path": "/.placement"}
+                bare.devices["placement"] = disk | {"readonly": "true"}
         body = plan.merged(bare, {"config": {IMAGE: service.image}, "devices": {}})
         body |= {"name": service.instance, "source": image_source(service.image)}
-        member = min(plan.members(stack, site, service), default="")
+        member = site.member if any(other.uses_host for other in stack.services) else ""
         self._project.run(f"Creating {service.instance}", self._project.url("instances", target=member), body)
         return dict(self._project.get("instances", service.instance))
 

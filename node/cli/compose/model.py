@@ -14,7 +14,7 @@ from lxdnode.node.cli.storage_drivers import Drivers
 Json = dict[str, Any]
 
 STACK = "stack.name"
-"""The daemon's own key, which makes an instance a part of a stack."""
+"""The daemon's own key, which makes an instance or a network a part of a stack."""
 SERVICE = "user.compose.service"
 """The service of an instance, or of a volume that only one service can have."""
 IMAGE = "user.compose.image"
@@ -147,7 +147,7 @@ class Service:
         after: The condition of each service that it depends on, such as `service_healthy`.
         is_job: Another service waits for its completion.
         volumes: The names of the volumes that it mounts, including external ones.
-        ties: What needs one member: services with a tie in common are placed together. `host` is the client's host.
+        uses_host: It mounts a path of the client's host, which ties the whole stack to that member.
     """
 
     name: str
@@ -159,7 +159,7 @@ class Service:
     is_job: bool
     always_pulls: bool
     volumes: tuple[str, ...]
-    ties: frozenset[str]
+    uses_host: bool
 
 
 @dataclass(frozen=True, kw_only=True)

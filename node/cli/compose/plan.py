@@ -20,6 +20,7 @@ from lxdnode.node.cli.compose.model import (
     PENDING,
     PULLED,
     SERVICE,
+    STACK,
     Json,
     Owner,
     Refused,
@@ -32,7 +33,7 @@ Action = Literal["create", "change", "update", "start", "delete"]
 Kind = Literal["network", "instance", "volume", "forward"]
 
 _FAILOVER = "cluster.failover"
-_LIVE_KEYS = ("boot.", "cluster.", "healthcheck", "limits.cpu", "limits.memory", "limits.processes", "user.")
+_LIVE_KEYS = ("boot.", "cluster.", "healthcheck", "limits.cpu", "limits.memory", "limits.processes", "stack.", "user.")
 """The beginnings of the keys whose change needs no restart."""
 
 
@@ -118,27 +119,26 @@ def network_changes(wanted: dict[str, str], network: Json) -> dict[str, str]:
     }
 
 
-def companions(stack: Stack, service: Service) -> list[Service]:
-    """Return the services that must be on the same member as this one, including itself."""
-    group = [service]
-    for known in group:
-        group.extend([other for other in stack.services if other.ties & known.ties and other not in group])
-    return group
+def kept_volumes(stack: Stack, site: Site) -> list[Json]:
+    """Return the existing volumes that a stack's services will mount, and that only one member can reach."""
+    mounted = {name for service in stack.services for name in service.volumes}
+    # The volumes of an image's VOLUME paths are not in `Service.volumes` before the instance exists.
+    unborn = {service.name for service in stack.services if service.instance not in site.instances}
+    found = []
+    for name, volume in sorted(site.volumes.items()):
+        config = volume["config"]
+        is_kept = stack.owner.owns(volume) and config.get(SERVICE) in unborn and COPY not in config
+        if (name in mounted or is_kept) and volume["location"] not in ("", "none"):
+            found.append(volume)
+    return found
 
 
-def members(stack: Stack, site: Site, service: Service) -> set[str]:
-    """Return the members that have a part of a service or of its companions. With none, the cluster may choose."""
-    found = set()
-    for one in companions(stack, service):
-        # The volumes of an image's VOLUME paths are not in `one.volumes` before its instance exists.
-        kept = (volume for volume in site.volumes.values() if stack.owner.owns(volume))
-        parts = [
-            volume for volume in kept if volume["config"].get(SERVICE) == one.name and COPY not in volume["config"]
-        ]
-        if one.instance in site.instances:
-            parts = [site.instances[one.instance]]
-        parts += [site.volumes[name] for name in one.volumes if name in site.volumes]
-        found |= {part["location"] for part in parts} | ({site.member} if "host" in one.ties else set())
+def members(stack: Stack, site: Site) -> set[str]:
+    """Return the members that have a part of a stack. With none, the cluster may choose."""
+    parts = [*owned_instances(stack.owner, site).values(), *kept_volumes(stack, site)]
+    found = {part["location"] for part in parts}
+    if any(service.uses_host for service in stack.services):
+        found.add(site.member)
     return found - {"", "none"}
 
 
@@ -152,14 +152,17 @@ def _conflicts(stack: Stack, site: Site) -> list[str]:
         for name in names:
             if name in present and not stack.owner.owns(present[name]):
                 problems.append(f'The {kind} "{name}" exists, and is not of this stack. Rename it, or use --name')
-    for service in stack.services:
-        places = members(stack, site, service)
-        if len(places) > 1:
-            group = ", ".join(sorted(one.name for one in companions(stack, service)))
-            problems.append(
-                f"{group} must be on one member, but have parts on {', '.join(sorted(places))}. "
-                'Move them with "lxd-node move"'
-            )
+    foreign = sorted(name for name, found in site.instances.items() if found["config"].get(STACK) == stack.owner.stack)
+    if foreign and not owned_instances(stack.owner, site):
+        problems.append(
+            f'A stack "{stack.owner.stack}" exists with {", ".join(foreign)}, and is not from a Compose file. Unset '
+            f"{STACK} there, or use --name"
+        )
+    if len(places := members(stack, site)) > 1:
+        problems.append(
+            "A stack runs on one member, but its instances, volumes and host paths are on "
+            f'{", ".join(sorted(places))}. Move them with "lxd-node move" or "lxc storage volume move"'
+        )
     return problems
 
 
@@ -200,7 +203,7 @@ def _split_groups(stack: Stack, site: Site, deleted: Collection[str]) -> list[st
             disks = (one for one in (other.get("expanded_devices") or other["devices"]).values() if "pool" in one)
             shares = any(disk.get("source", "").partition("/")[0] in service.volumes for disk in disks)
             has_failover = is_true((other.get("expanded_config") or other["config"]).get(_FAILOVER))
-            if shares and other["location"] in members(stack, site, service) and has_failover != wanted:
+            if shares and other["location"] in members(stack, site) and has_failover != wanted:
                 command = f"lxc config set {name} {_FAILOVER}={str(wanted).lower()} --project {stack.owner.project}"
                 remove = ", or pass --remove-orphans" if name in orphans(stack, site) else ""
                 problems[name] = (

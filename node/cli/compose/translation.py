@@ -179,11 +179,6 @@ class _Translation:
         with self._at(name):
             devices |= application_spec.devices(self._publish(name), mounts)
         volumes = tuple(dict.fromkeys(one.name for one in mounts if isinstance(one, application_spec.Volume)))
-        ties = {f"volume {volume}" for volume in volumes} | ({"host"} if host_disks else set())
-        for nic in devices.values():
-            network = nic.get("network") or nic.get("parent")
-            if network and self._site.networks.get(network, {}).get("type") == "bridge":
-                ties.add(f"network {network}")  # Each member has a bridge of its own.
         return Service(
             name=name,
             instance=instance,
@@ -194,7 +189,7 @@ class _Translation:
             is_job=is_job,
             always_pulls=service.get("pull_policy") == "always",
             volumes=volumes,
-            ties=frozenset(ties),
+            uses_host=bool(host_disks),
         )
 
     def _config(self, name: str, is_job: bool) -> dict[str, str]:
@@ -246,15 +241,8 @@ class _Translation:
     def _check_protection(self, services: tuple[Service, ...]) -> None:
         pool = self._site.pool
         problems = [*self._site.failover_problems, *protection.pool_problems(pool, self._site.drivers)]
-        for tie in sorted({tie for service in services for tie in service.ties}):
-            names = ", ".join(service.name for service in services if tie in service.ties)
-            if tie == "host":
-                problems.append(f"{names} would depend on files of this host. Use named volumes")
-            elif "," in names and tie.startswith("volume"):
-                if self._site.drivers[pool["driver"]]["shared"]:  # Only a local volume makes its instances a group.
-                    problems.append(f"{names} share the {tie}, and so cannot fail over on Ceph. Use btrfs or ZFS")
-            elif "," in names:
-                problems.append(f"{names} would lose each other on the {tie}, which is a bridge. Use an overlay")
+        if names := ", ".join(service.name for service in services if service.uses_host):
+            problems.append(f"{names} would depend on files of this host. Use named volumes")
         self._problems += [f"--protect: {problem}" for problem in problems]
 
     # Networks
@@ -295,7 +283,7 @@ class _Translation:
         config = {"ipv4.nat": nat, "ipv6.address": "none"}
         if has_ipv6:
             config |= {"ipv6.address": "auto", "ipv6.nat": nat}
-        self._networks[name] = config | self._owner.keys(name)
+        self._networks[name] = config | self._owner.keys(name) | {STACK: self._owner.stack}
         return name
 
     def _nics(self, name: str) -> Devices:

@@ -22,7 +22,8 @@ from lxdnode.node.members import db as member_db
 from lxdnode.node.members.keys import MEMBER_KEYS, SCHEDULER
 from lxdnode.node.members.members import Memory
 from lxdnode.node.projects import restrictions
-from lxdnode.node.records.instance_keys import CLUSTER_GROUP, DEFAULT_VM_MEMORY
+from lxdnode.node.records import stacks
+from lxdnode.node.records.instance_keys import CLUSTER_GROUP, DEFAULT_VM_MEMORY, STACK
 from lxdnode.node.records.instances import (
     INSTANCES,
     KIND,
@@ -194,7 +195,7 @@ def choose_member(
     those that hold its volumes on a shared pool. A strict placement group rules members out only for a new instance.
     Members whose pool lacks room for the root disk come last, and before them those that are short of memory. An
     instance with `limits.memory` then goes where the limits of the other instances leave the most memory. The remaining
-    tie is broken by the number of instances and snapshots.
+    tie is broken by the number of instances and snapshots. A new instance of a stack goes to that stack's member.
 
     Args:
         group: Consider only the members of this cluster group, instead of those of `volatile.cluster.group`.
@@ -221,14 +222,18 @@ def choose_member(
     planned = list(planned)
     placement_group = placement_groups.find(view, workload.project, workload.config)
     peers = _peers(view, placement_group, workload, planned) if placement_group else Counter[int]()
+    stack_member = None if workload.id else _member_of_stack(view, workload, planned)
     reasons, candidates = {}, []
     for member in member_db.members(view):
         number = member.number
         if number in exclude or (among is not None and number not in among):
             continue
+        not_scheduled = unscheduled(view, number, group) if group else unscheduled_for(view, number, workload)
         reason = (
-            _unsuitable_for_any(view, member, [workload, *companions])
-            or (unscheduled(view, number, group) if group else unscheduled_for(view, number, workload))
+            ("" if stack_member in (None, number) else f'does not have the stack "{workload.config[STACK]}"')
+            or _unsuitable_for_any(view, member, [workload, *companions])
+            # An administrator may have put the stack on a member with `scheduler.instance=manual`.
+            or ("" if number == stack_member and not group else not_scheduled)
             or ("" if number in online else "is offline" if member.phase == "member" else "is joining or leaving")
             or (_lacks_memory([workload, *companions], memory.get(number)) if needs_memory else "")
             or (placement_groups.refusal(placement_group, peers, number) if placement_group and not workload.id else "")
@@ -245,6 +250,15 @@ def choose_member(
     shortages = {number: space_shortage(workload.devices, node.members.pool_space(number)) for number in preferred}
     candidates = [number for number in candidates if shortages.get(number, _RESERVE_USED) < _RESERVE_USED] or candidates
     return candidates[0] if len(candidates) == 1 else _least_loaded(view, node, workload, candidates, planned)
+
+
+def _member_of_stack(view: View, workload: Workload, planned: list[tuple[int, Workload]]) -> int | None:
+    """Return the ID of the member that has a new instance's stack, or is about to get its first instance, or None."""
+    if not (stack := workload.config.get(STACK)):
+        return None
+    same_project = ((number, other) for number, other in planned if other.project == workload.project)
+    launched = (number for number, other in same_project if other.config.get(STACK) == stack)
+    return stacks.member_of(view, workload.project, stack) or next(launched, None)
 
 
 def _peers(view: View, group: PlacementGroup, workload: Workload, planned: list[tuple[int, Workload]]) -> Counter[int]:

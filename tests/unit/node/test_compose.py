@@ -183,7 +183,6 @@ def test_bind_mounts_within_a_writable_one_share_its_volume() -> None:
     (volume,) = stack.volumes.values()
     assert volume.content == Content("/shop/app")
     assert disks(stack)["/s"]["source"] == f"custom/{volume.name}/static"
-    assert [one.name for one in plan.companions(stack, stack.services[0])] == ["a", "b"]
 
 
 def test_data_of_a_bind_mount_stays_in_use_when_the_outer_mount_is_removed() -> None:
@@ -255,7 +254,6 @@ def test_project_without_networks_uses_names_of_its_own() -> None:
     service = stack.services[0]
     assert service.devices["eth0"]["dns.aliases"] == "my_db.shop.blue.internal,pg.shop.blue.internal"
     assert (service.config["oci.dns.search"], stack.networks) == ("shop.blue.internal", {})
-    assert len(plan.companions(stack, service)) == 2
 
 
 @pytest.mark.parametrize(
@@ -399,13 +397,23 @@ def test_volumes_that_a_change_leaves_behind_are_named() -> None:
     assert plan.unused_volumes(stack_of({"db": {"volumes": ["v:/v"]}}), after_down) == []
 
 
-def test_services_go_where_their_data_is() -> None:
-    services = {"a": {"volumes": ["v:/v"]}, "b": {"volumes": ["v:/v"]}, "c": {"volumes": ["/srv:/srv"]}, "d": {}}
-    stack = stack_of(services)
-    site = replace(brought_up(stack), instances={})
-    assert [plan.members(stack, site, one) for one in stack.services] == [{"m2"}, {"m2"}, {"m1"}, set()]
-    with pytest.raises(Refused, match="c must be on one member"):
+@pytest.mark.parametrize(("mount", "members"), [("v:/v", {"m2"}), ("/srv:/srv", {"m1"}), ("", set())])
+def test_stack_goes_where_its_data_is(mount: str, members: set[str]) -> None:
+    stack = stack_of({"a": {}, "b": {"volumes": [mount] if mount else []}})
+    assert plan.members(stack, replace(brought_up(stack), instances={})) == members
+
+
+def test_stack_with_parts_on_two_members_is_refused() -> None:
+    stack = stack_of({"a": {"volumes": ["v:/v"]}, "b": {"volumes": ["/srv:/srv"]}})
+    with pytest.raises(Refused, match="A stack runs on one member, but .* are on m1, m2"):
         plan.up(stack, brought_up(stack))
+
+
+def test_services_do_not_join_a_stack_that_someone_else_has_begun() -> None:
+    stack = stack_of({"a": {}})
+    other = {"name": "spy", "location": "m2", "config": {"stack.name": "shop"}, "devices": {}}
+    with pytest.raises(Refused, match='A stack "shop" exists with spy'):
+        plan.up(stack, replace(brought_up(stack), instances={"spy": other}))
 
 
 @pytest.mark.parametrize(("with_data", "volumes"), [(False, 1), (True, 2)])

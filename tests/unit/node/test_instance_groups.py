@@ -103,7 +103,7 @@ def test_changes_that_would_end_a_protection_unasked_are_refused(
 def test_protection_is_refused_if_the_group_could_never_fail_over() -> None:
     cluster = Database({"a": "x", "b": "x"})
     cluster.change("b", ephemeral=True)
-    with pytest.raises(Invalid, match='shares a volume with "b", which cannot fail over: it is ephemeral'):
+    with pytest.raises(Invalid, match="shares a volume with b, which cannot fail over: it is ephemeral"):
         cluster.change("a", config=PROTECTED)
 
 

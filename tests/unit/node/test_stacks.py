@@ -1,0 +1,130 @@
+"""A stack is one group on one member, and is protected as a whole or not at all."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.failover import targets
+from lxdnode.node.instances import failover_policy, groups
+from lxdnode.node.instances.placement import placement
+from lxdnode.node.moves import volumes
+from lxdnode.node.records import stacks
+from lxdnode.node.records.members import MEMBERS
+from lxdnode.node.records.storage import POOLS, Pool
+from tests.harness.failover_database import PROTECTED, Database
+
+SHOP = {"stack.name": "shop"}
+
+
+def shop(disks: dict[str, str], names: str = "ab", *, is_protected: bool = False, driver: str = "btrfs") -> Database:
+    """Return a `Database` in which the instances `names` are the stack "shop"."""
+    cluster = Database(disks)
+    cluster.commit(lambda tx: tx.put(POOLS, "pool", Pool(name="pool", driver=driver)))
+    cluster.configure(names, SHOP | (PROTECTED if is_protected else {}))
+    return cluster
+
+
+def group_of(cluster: Database, name: str) -> str:
+    return "".join(instance.name for instance in groups.of(cluster.view, cluster[name]))
+
+
+@pytest.mark.parametrize(
+    ("disks", "driver", "group"),
+    [
+        ({"a": "", "b": "", "c": ""}, "btrfs", "ab"),
+        ({"a": "", "b": "x", "c": "x"}, "btrfs", "abc"),
+        ({"a": "x", "b": "y", "c": "z"}, "ceph", "ab"),
+    ],
+)
+def test_stack_is_one_group_with_whatever_shares_its_volumes(disks: dict[str, str], driver: str, group: str) -> None:
+    cluster = shop(disks, driver=driver)
+    assert {group_of(cluster, name) for name in group} == {group}
+
+
+def test_instance_that_leaves_is_a_group_of_its_own() -> None:
+    cluster = shop({"a": "", "b": ""})
+    cluster.configure("b", {"stack.name": ""})
+    assert (group_of(cluster, "a"), stacks.instance_ids(cluster.view, "default", "shop")) == ("a", ["a"])
+
+
+def test_service_moves_only_with_its_stack() -> None:
+    cluster = shop({"a": "", "b": ""})
+    with pytest.raises(Invalid, match='the stack "shop" runs on one member.*"lxd-node move a --target m2"'):
+        volumes.carried(cluster.view, cluster["a"], 2)
+    assert volumes.must_move_with(cluster.view, cluster["a"]) == [cluster["b"]]
+    assert volumes.carried(cluster.view, cluster["a"], 2, group=["a", "b"]) == []
+
+
+@pytest.mark.parametrize(
+    ("name", "fields", "error"),
+    [("c", {"member": 2}, "this one is on m1"), ("a", {"phase": "moving"}, "the stack is moving")],
+)
+def test_instance_joins_only_where_the_stack_is(name: str, fields: dict[str, object], error: str) -> None:
+    cluster = shop({"a": "", "b": "", "c": ""})
+    cluster.change(name, **fields)
+    with pytest.raises(NodeError, match=error):
+        cluster.configure("c", SHOP)
+
+
+def test_creation_fails_if_the_stack_has_left_meanwhile() -> None:
+    cluster = shop({"a": "", "b": ""})
+    cluster.change("b", phase="pending")
+    cluster.change("a", member=2)
+    assert stacks.member_of(cluster.view, "default", "shop") == 2
+    with pytest.raises(Invalid, match="this one is on m2"):
+        cluster.change("b", phase="created")
+
+
+@pytest.mark.parametrize(("is_protected", "value", "command"), [(False, "true", "protect"), (True, "", "unprotect")])
+def test_protection_changes_only_for_the_whole_stack(is_protected: bool, value: str, command: str) -> None:
+    cluster = shop({"a": "", "b": ""}, is_protected=is_protected)
+    with pytest.raises(Invalid, match=f'"lxd-node {command} shop"'):
+        cluster.configure("a", {"cluster.failover": value})
+    cluster.configure("ab", {"cluster.failover": value})
+
+
+def test_instance_that_joins_gets_the_protection_unless_it_cannot_fail_over() -> None:
+    cluster = shop({"a": "", "b": "", "c": "", "d": ""}, is_protected=True)
+    with pytest.raises(Invalid, match="protected as a whole"):
+        cluster.configure("c", SHOP | {"cluster.failover": "false"})
+    cluster.configure("c", SHOP)
+    assert failover_policy.is_protected(cluster.view, "c")
+    cluster.change("d", ephemeral=True)
+    with pytest.raises(Invalid, match="it is ephemeral"):
+        cluster.configure("d", SHOP)
+
+
+def test_protected_stack_can_be_changed_without_three_members() -> None:
+    cluster = shop({"a": "", "b": "", "c": "", "d": ""}, is_protected=True)
+    cluster.commit(lambda tx: tx.delete(MEMBERS, "3"))
+    cluster.change("a", devices={"tpm": {"type": "tpm"}})
+    cluster.configure("c", SHOP)
+    with pytest.raises(Invalid, match="needs three voters"):
+        cluster.configure("d", PROTECTED)
+
+
+def test_only_a_stack_fails_over_with_a_volume_that_it_shares_on_ceph() -> None:
+    cluster = shop({"a": "x", "b": "x"}, is_protected=True, driver="ceph")
+    assert failover_policy.group_obstacle(cluster.view, cluster["a"]) == ""
+    with pytest.raises(Invalid, match="also attached to a, which is not in the same stack"):
+        cluster.configure("b", {"stack.name": ""})
+
+
+def test_stack_on_ceph_gets_one_target() -> None:
+    cluster = shop({"a": "", "b": ""}, is_protected=True, driver="ceph")
+    node = cluster.node(1)
+    node.members = Mock(reachable=lambda: {2, 3}, stopping=set, failed_pools=lambda _member: ())
+    assert [targets.choose_target(node, cluster["b"], {"a": member}) for member in (2, 3)] == [2, 3]
+
+
+@pytest.mark.parametrize(("stack", "member"), [("shop", 1), ("new", 3)])
+def test_new_service_is_placed_with_its_stack(stack: str, member: int) -> None:
+    cluster = shop({"a": "", "b": ""})
+    node = cluster.node(1)
+    node.members = Mock(
+        online=lambda: [record for _id, record in cluster.view.all(MEMBERS)], memory=dict, reachable=set
+    )
+    launching = placement.Workload("default", config={"stack.name": "new"})
+    workload = placement.Workload("default", config={"stack.name": stack})
+    assert placement.choose_member(cluster.view, node, workload, planned=[(3, launching)]) == member
