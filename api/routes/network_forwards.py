@@ -14,12 +14,14 @@ from lxdnode.api.responses import created, empty, etag_of, sync, sync_list
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.networks import NetworkForward, NetworkForwardPut, NetworkForwardsPost
 from lxdnode.drivers.network.external.announcement import is_in_use
+from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import Invalid
 from lxdnode.node.members.db import name_of
 from lxdnode.node.networks import forwards
 from lxdnode.node.networks.external import moves
 from lxdnode.node.networks.external.status import location_of
 from lxdnode.node.records.external_addresses import HOLDINGS
+from lxdnode.node.records.instances import INSTANCES
 from lxdnode.node.records.networks import FORWARDS, NETWORKS, OVERLAY, Forward, Network
 from lxdnode.node.store.tables import Tx, View
 
@@ -56,7 +58,7 @@ async def create_forward(request: ApiRequest) -> Response:
             config=body.config,
             ports=body.ports or [],
         )
-        return forwards.create(tx, id, record)
+        return forwards.create(tx, id, record, partial(find_target, request, tx))
 
     id, network = network_of(request, await request.view())
     if network.type == OVERLAY:
@@ -104,9 +106,8 @@ async def change_forward(request: ApiRequest) -> Response:
         request.check_etag(etag_of(old))
         config = (old.config if merges else {}) | body.config
         ports = old.ports if merges and body.ports is None else body.ports or []
-        forwards.put(
-            tx, network, msgspec.structs.replace(old, description=body.description, config=config, ports=ports)
-        )
+        new = msgspec.structs.replace(old, description=body.description, config=config, ports=ports)
+        forwards.put(tx, network, new, partial(find_target, request, tx))
         return network, old
 
     await _wait_until_applied(request, *await request.transact(change, pure=True))
@@ -136,6 +137,16 @@ async def _wait_until_applied(request: ApiRequest, network: str, record: Forward
 def network_of(request: ApiRequest, view: View) -> tuple[str, Network]:
     """Return the ID and the record of the network in a request's path, or raise NotFound."""
     return view.get_by_name(NETWORKS, request.arguments["name"], networks_owner(request))
+
+
+def find_target(request: ApiRequest, view: View, name: str) -> str:
+    """Return the ID of the instance of the request's project to which a client binds a forward.
+
+    Whoever edits a network can forward to any address on it. So a binding needs only the permission to view the
+    instance, whose name and address the forward then shows.
+    """
+    request.require(Entitlement.VIEW, instance=name)
+    return view.get_by_name(INSTANCES, name, request.project)[0]
 
 
 def _find(request: ApiRequest, view: View) -> tuple[str, Forward]:

@@ -110,7 +110,7 @@ class NetworkAcl(NetworkAclsPost):
 
 
 class NetworkForwardPut(msgspec.Struct):
-    """The editable fields of a network forward. `config` may have the default `target_address`."""
+    """The editable fields of a network forward. `config` may have the default `target_address` or `target_instance`."""
 
     description: str = ""
     config: dict[str, str] = {}

@@ -14,6 +14,8 @@ from lxdnode.drivers.network.port_ranges import parse_port_ranges
 
 DEFAULT_TARGET = "target_address"
 """The configuration key with the address that receives all traffic that matches no port."""
+DEFAULT_INSTANCE = "target_instance"
+"""The configuration key with the name of the instance whose address `DEFAULT_TARGET` follows."""
 _FAMILY = {4: "ip", 6: "ip6"}
 _MAX_REMAPPED = 4096
 """Maximum ports of one forward that are translated to a range of other ports. Each needs an element in a map."""
@@ -25,6 +27,8 @@ class Port(msgspec.Struct, frozen=True):
     Attributes:
         listen_port: Comma-separated ports and ranges.
         target_port: One port, as many as `listen_port` has, or "" for the same ones.
+        target_address: It is "" while the `target_instance` has no address, and connections are then refused.
+        target_instance: On an overlay, the name of the instance whose address `target_address` follows.
     """
 
     description: str = ""
@@ -32,6 +36,19 @@ class Port(msgspec.Struct, frozen=True):
     listen_port: str = ""
     target_port: str = ""
     target_address: str = ""
+    target_instance: str | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def key(self) -> str:
+        """What tells this entry from the others of its forward, such as `80,443/tcp`."""
+        return f"{self.listen_port}/{self.protocol}"
+
+
+class Target(NamedTuple):
+    """Where some traffic of a forward goes. `instance` is the name of the instance to which it is bound, or ""."""
+
+    address: str = ""
+    instance: str = ""
 
 
 class Forward(NamedTuple):
@@ -52,7 +69,10 @@ def parse_address(text: str, what: str) -> IPv4Address | IPv6Address:
 
 
 def check(forward: Forward, config: Mapping[str, str]) -> None:
-    """Raise ValueError unless a forward is valid for the bridge with the configuration `config`."""
+    """Raise ValueError unless a forward is valid for the bridge with the configuration `config`.
+
+    The address of a port with a `target_instance` is not checked, because it comes from the network itself.
+    """
     listen = parse_address(forward.listen_address, "listen address")
     key = f"ipv{listen.version}.address"
     if fan.is_fan(config):
@@ -63,7 +83,9 @@ def check(forward: Forward, config: Mapping[str, str]) -> None:
     if listen in subnet:
         raise ValueError(f"The listen address {listen} must not be in the network's subnet {subnet}")
     default = parse_address(forward.default_target, "default target address") if forward.default_target else None
-    targets = [parse_address(port.target_address, "target address") for port in forward.ports]
+    targets = [
+        parse_address(port.target_address, "target address") for port in forward.ports if not port.target_instance
+    ]
     for target in [default, *targets] if default else targets:
         if target not in subnet:
             raise ValueError(f"The target address {target} is not within the network's subnet {subnet}")
@@ -128,8 +150,11 @@ def destination_rules(forwards: Iterable[Forward]) -> Iterator[str]:
         where = f"{family} daddr {forward.listen_address}"
         for port in forward.ports:
             listening, targets = parse_port_ranges(port.listen_port), parse_port_ranges(port.target_port)
-            host = str(ip_address(port.target_address))
             match = f"{where} {port.protocol} dport {{ {', '.join(f'{one[0]}-{one[-1]}' for one in listening)} }}"
+            if not port.target_address:
+                yield f"{match} return"  # The default target is another instance, and must not get these connections.
+                continue
+            host = str(ip_address(port.target_address))
             if not targets:
                 yield f"{match} dnat {family} to {host}"
             elif sum(map(len, targets)) == 1:
@@ -181,4 +206,5 @@ def translations(forwards: Sequence[Forward]) -> set[Translation]:
         Translation(forward.listen_address, port.protocol, port.listen_port, port.target_address, port.target_port)
         for forward in forwards
         for port in forward.ports
+        if port.target_address
     }

@@ -9,7 +9,7 @@ from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import format_option, progress, show
 
 ADDRESSES = "/1.0/cluster/addresses"
-_COLUMNS = ("address", "project", "network", "type", "location", "interface", "status", "message")
+_COLUMNS = ("address", "project", "network", "type", "instances", "location", "interface", "status", "message")
 
 
 @click.group()

@@ -216,10 +216,14 @@ class _Protector:
             version = ip_address(address).version
             command = f"lxc network set {self._network} ipv{version}.address=auto{self._option}"
             return [f'{self._name} has no IPv{version} address on the overlay "{self._network}". Run: {command}']
-        self._forward = {"listen_address": address, "description": self._name, "config": {"target_address": target}}
+        self._forward = {
+            "listen_address": address,
+            "description": self._name,
+            "config": {"target_instance": self._name},
+        }
         if not self._client.exists(self._forward_url):
             return []
-        if self._client.request("GET", self._forward_url)["config"].get("target_address") == target:
+        if self._client.request("GET", self._forward_url)["config"].get("target_instance") == self._name:
             return []
         command = f"lxc network forward delete {self._network} {address}{self._option}"
         return [f"{address} already leads elsewhere. Choose another address, or run: {command}"]
@@ -296,7 +300,7 @@ class _Protector:
         first = statuses[0]
         lines = [f"  Failover: from {first['location']} to {first['standby'] or 'any other member'}"]
         if self._forward:
-            target = self._forward["config"]["target_address"]
+            target = self._forward["config"]["target_instance"]
             lines.append(f"  Address:  {self._forward['listen_address']}, with all ports forwarded to {target}")
         lines += dict.fromkeys(f"  Backups:  {one['schedule']} to {one['target']}" for one in backups)
         lines += dict.fromkeys(

@@ -3,13 +3,11 @@
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding, Skip
 from lxdnode.node.machinery.trio_util import Sliced
-from lxdnode.node.networks import port_addresses
-from lxdnode.node.networks.external import db
+from lxdnode.node.networks.external import backend_health, db
 from lxdnode.node.networks.external.status import Candidates, Problem
-from lxdnode.node.records.external_addresses import Service, holding_of, services
+from lxdnode.node.records.external_addresses import services
 from lxdnode.node.records.notifications import Severity
 from lxdnode.node.records.offsite_backups import is_paused
-from lxdnode.node.store.tables import View
 
 _MOVE = 'Fix that cause, or move the address with "lxd-node address move {address}"'
 _FINDINGS: dict[Problem, tuple[str, Severity, str]] = {
@@ -57,15 +55,18 @@ async def check_external_addresses(context: Context) -> list[Finding]:
                 is_outage=state.problem is Problem.DOWN,
             )
             findings.append(finding)
-        if vacant := _vacant_targets(context.view, service):
+        if vacant := backend_health.vacancy(context.view, service):
+            # A load balancer has further backends for this case, but each target of a forward has its own ports.
+            is_outage = vacant.is_total or service.type == "forward"
             finding = Finding(
                 FindingType.ADDRESS_TARGET_VACANT,
-                "low",
-                f'External address {service.address} leads to {vacant[0]}, which no NIC on "{network}" has',
-                'Change the target to an address from "lxc network list-leases", or set this one on a NIC',
+                "moderate" if is_outage else "low",
+                f"External address {service.address} {vacant.message}",
+                vacant.remedy,
                 service.address,
                 db.url_of(service),
                 cluster_wide=True,
+                is_outage=is_outage,
             )
             findings.append(finding)
     return findings
@@ -79,8 +80,3 @@ def remedy_for(problem: Problem, address: str, candidates: Candidates) -> str:
     if silent and (is_outage or problem is Problem.LOST_BACKENDS):
         return f'Bring back {", ".join(silent)}. "lxd-node failover list" shows which backends fail over by themselves'
     return _FINDINGS[problem][2].format(address=address)
-
-
-def _vacant_targets(view: View, service: Service) -> list[str]:
-    network = holding_of(view, service.address).network
-    return sorted(one for one in service.target_addresses if not port_addresses.holder(view, network, one))

@@ -3,25 +3,29 @@
 A forward on a bridge belongs to one member. One on an overlay has the member 0, and belongs to the cluster.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from ipaddress import ip_address
 
 import msgspec
 
-from lxdnode.drivers.config import without_empty
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.network import fan, forwards
 from lxdnode.drivers.network.addresses import is_within
 from lxdnode.drivers.network.external import balancing
 from lxdnode.node.errors import AlreadyExists, Invalid, NotFound
 from lxdnode.node.members.db import members
+from lxdnode.node.networks import bindings
 from lxdnode.node.networks.external import db as external_db
 from lxdnode.node.projects import external_addresses
 from lxdnode.node.reconcile import per_member_db
 from lxdnode.node.records.external_addresses import LOAD_BALANCERS
-from lxdnode.node.records.networks import FORWARDS, NETWORKS, NOUN, OVERLAY, Forward, Network
+from lxdnode.node.records.networks import FORWARDS, NETWORKS, NOUN, OTHER_PORTS, OVERLAY, Forward, Network
 from lxdnode.node.store.tables import Tx, View
+
+_KEYS = (forwards.DEFAULT_TARGET, forwards.DEFAULT_INSTANCE)
+FindInstance = Callable[[str], str]
+"""Returns the ID of the instance that a new `target_instance` names. It raises if the client may not name it."""
 
 
 def canonical(address: str) -> str:
@@ -51,10 +55,10 @@ def find(view: View, network: str, address: str, member: int | None) -> Forward:
     return matching[0]
 
 
-def create(tx: Tx, network: str, record: Forward) -> str:
+def create(tx: Tx, network: str, record: Forward, find_instance: FindInstance) -> str:
     """Create a forward on the network with the ID `network`, and return its canonical listen address."""
     address = reserve(tx, network, record.listen_address, record.member)
-    put(tx, network, msgspec.structs.replace(record, listen_address=address))
+    put(tx, network, msgspec.structs.replace(record, listen_address=address), find_instance)
     return address
 
 
@@ -97,25 +101,32 @@ def _check_unused_by_bridge(view: View, id: str, bridge: Network, address: str, 
         raise Invalid(f'The listen address {address} is in the subnet of the network "{bridge.name}"')
 
 
-def put(tx: Tx, network: str, record: Forward) -> None:
+def put(tx: Tx, network: str, record: Forward, find_instance: FindInstance) -> None:
     """Validate and write a forward. The members must then update the network."""
     if (bridge := tx.get(NETWORKS, network)) is None or bridge.phase != "created":
         raise Invalid("Cannot change the forwards of a network that is not in the created state")
     if bridge.type not in ("bridge", OVERLAY):
         raise Invalid(f'Network driver "{bridge.type}" does not support forwards')
     for key in record.config:
-        if key != forwards.DEFAULT_TARGET and not key.startswith("user."):
-            raise Invalid(f'Invalid option "{key}": a forward has only the keys {forwards.DEFAULT_TARGET} and user.*')
+        if key not in _KEYS and not key.startswith("user."):
+            raise Invalid(f'Invalid option "{key}": a forward has only the keys {", ".join(_KEYS)} and user.*')
     try:
         if not record.member:
             balancing.check_size(record.ports)
-        forwards.check(record.for_driver, bridge.config)
+        record = bindings.resolve(tx, network, record, find_instance)
+        _check_fits(record, bridge.config)
     except ValueError as error:
         raise Invalid(str(error)) from None
     _check_keeps_api_reachable(tx, record)
-    tx.put(FORWARDS, record.key, msgspec.structs.replace(record, config=without_empty(record.config)), network)
+    bindings.store(tx, network, record)
     if record.member:
         per_member_db.request_reapply(NOUN, tx, network)
+
+
+def _check_fits(record: Forward, config: Mapping[str, str]) -> None:
+    """Raise ValueError unless a forward fits a network's configuration. Bound targets follow any new subnet."""
+    settings = record.for_driver
+    forwards.check(settings._replace(default_target="") if OTHER_PORTS in record.bindings else settings, config)
 
 
 def _check_keeps_api_reachable(view: View, record: Forward) -> None:
@@ -131,16 +142,16 @@ def _check_keeps_api_reachable(view: View, record: Forward) -> None:
 
 def delete(tx: Tx, network: str, record: Forward) -> None:
     """Delete a forward. The members must then update the network."""
-    tx.delete(FORWARDS, record.key, network)
+    bindings.remove(tx, network, record)
     if record.member:
         per_member_db.request_reapply(NOUN, tx, network)
 
 
 def delete_all(tx: Tx, network: str, member: int | None = None) -> None:
     """Delete all forwards and load balancers of a network, or only the forwards of a member that is being removed."""
-    for key, record in list(tx.all(FORWARDS, network)):
+    for _key, record in list(tx.all(FORWARDS, network)):
         if member in (None, record.member):
-            tx.delete(FORWARDS, key, network)
+            bindings.remove(tx, network, record)
     for address in list(tx.raw_records(LOAD_BALANCERS.name, network)) if member is None else ():
         tx.delete(LOAD_BALANCERS, address, network)
 
@@ -156,7 +167,7 @@ def check_still_valid(view: View, network: str, config: Mapping[str, str]) -> No
     """Raise Invalid if a network's new configuration does not fit one of its forwards or load balancers."""
     for _key, record in view.all(FORWARDS, network):
         try:
-            forwards.check(record.for_driver, config)
+            _check_fits(record, config)
         except ValueError as error:
             raise Invalid(f"{error}. Change or delete the network forward {record.listen_address} first") from None
     for address, balancer in view.all(LOAD_BALANCERS, network):

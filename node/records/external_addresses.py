@@ -7,7 +7,8 @@ from typing import Literal, NamedTuple
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.network.external import balancing
 from lxdnode.drivers.network.external.balancing import Backend, BalancedPort, Distribution
-from lxdnode.node.records.networks import FORWARDS, NETWORKS, Forward, Network
+from lxdnode.drivers.network.forwards import Port
+from lxdnode.node.records.networks import FORWARDS, NETWORKS, OTHER_PORTS, Forward, Network
 from lxdnode.node.store.tables import Record, Table, View
 
 
@@ -131,6 +132,48 @@ def find_service(view: View, address: str) -> Service | None:
 def services(view: View) -> Iterator[Service]:
     """Yield the forwards and load balancers of all overlays."""
     return filter(None, (find_service(view, address) for address, _holding in view.all(HOLDINGS)))
+
+
+def binding_reference(key: str) -> str:
+    """Return the target under which the reference index lists the forwards that are bound to an instance."""
+    return f"bound:{key}"
+
+
+def bound_forwards(view: View, key: str) -> list[tuple[str, Forward]]:
+    """Return the ID of the overlay and the record of each forward that is indexed under an instance's ID or UUID."""
+    found = []
+    for user in view.users(binding_reference(key)):
+        address = user.partition(":")[2]
+        network = holding_of(view, address).network
+        if record := view.get(FORWARDS, Forward(listen_address=address).key, network):
+            found.append((network, record))
+    return found
+
+
+class FixedAddress(NamedTuple):
+    """The part of a forward that is bound to one instance.
+
+    Attributes:
+        is_default: The instance gets all traffic that matches no port entry of the forward.
+        ports: The port entries that are bound to the instance.
+        target_address: The instance's address on the overlay, or "" if the forward cannot reach the instance now.
+    """
+
+    service: Service
+    is_default: bool
+    ports: list[Port]
+    target_address: str
+
+
+def fixed_addresses(view: View, instance: str) -> list[FixedAddress]:
+    """Return the forwards that are bound to the instance with an ID, sorted by address. This scans nothing."""
+    found = []
+    for _network, record in bound_forwards(view, instance):
+        keys = [key for key, binding in record.bindings.items() if binding.instance == instance]
+        if service := find_service(view, record.listen_address):
+            ports = [port for port in record.ports if port.key in keys]
+            found.append(FixedAddress(service, OTHER_PORTS in keys, ports, record.targets[keys[0]].address))
+    return found
 
 
 def holding_of(view: View, address: str) -> Holding:

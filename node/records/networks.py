@@ -2,6 +2,10 @@
 
 from collections.abc import Mapping
 
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from lxdnode.drivers.config import without_empty
 from lxdnode.drivers.devices.nic.keys import OVERLAY_NUMBER
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.network import dns_aliases, dnsmasq, forwards
@@ -14,6 +18,11 @@ from lxdnode.node.records.projects import NETWORKS_FEATURE, effective_project
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Record, Table, View
 
 OVERLAY = "overlay"
+OTHER_PORTS = "default"
+"""The key of a forward's default target, which gets the traffic that matches no port."""
+MISSING = " (missing)"
+"""The end of a `target_instance` whose instance is gone. So a client that writes back what it has read keeps the
+binding, and only a client that writes the plain name binds the target to a new instance with that name."""
 _INHERITED_KEYS = ("parent", "mtu", "vlan", "maas.subnet.ipv4", "maas.subnet.ipv6")
 _PRIVATE_DOMAINS = (".local", ".test")
 """Top-level domains that are reserved, and so have no public names."""
@@ -117,14 +126,32 @@ class PortBacklog(Record, frozen=True):
     next_instance: str = ""
 
 
+class Binding(Record, frozen=True):
+    """The instance that a target of a forward follows.
+
+    Attributes:
+        instance: The instance's ID, which stays when the instance is deleted.
+        uuid: The instance's `volatile.uuid`. With `project`, it identifies the instance when that is restored.
+    """
+
+    instance: str = ""
+    project: str = DEFAULT_PROJECT
+    uuid: str = ""
+
+
 class Forward(Record, frozen=True):
-    """Database record of a forward on the member with the ID `member` (0 on an overlay), grouped by network ID."""
+    """Database record of a forward on the member with the ID `member` (0 on an overlay), grouped by network ID.
+
+    Attributes:
+        bindings: The instances of the targets that have a `target_instance`, by the keys of `targets`.
+    """
 
     listen_address: str = ""
     member: int = 0
     description: str = ""
     config: dict[str, str] = {}
     ports: list[forwards.Port] = []
+    bindings: dict[str, Binding] = {}
 
     @property
     def key(self) -> str:
@@ -135,6 +162,23 @@ class Forward(Record, frozen=True):
     def for_driver(self) -> forwards.Forward:
         """The settings that the firewall needs."""
         return forwards.Forward(self.listen_address, self.config.get(forwards.DEFAULT_TARGET, ""), self.ports)
+
+    @property
+    def targets(self) -> dict[str, forwards.Target]:
+        """The target of each port entry by its `key`, and the default target, if there is one, under `OTHER_PORTS`."""
+        targets = {port.key: forwards.Target(port.target_address, port.target_instance or "") for port in self.ports}
+        default = forwards.Target(self.for_driver.default_target, self.config.get(forwards.DEFAULT_INSTANCE, ""))
+        return targets | ({OTHER_PORTS: default} if any(default) else {})
+
+    def with_targets(self, targets: Mapping[str, forwards.Target]) -> "Forward":
+        """Return the forward with other `targets`."""
+        default = targets.get(OTHER_PORTS, forwards.Target())
+        config = self.config | {forwards.DEFAULT_TARGET: default.address, forwards.DEFAULT_INSTANCE: default.instance}
+        ports = [
+            replace(port, target_address=targets[port.key].address, target_instance=targets[port.key].instance or UNSET)
+            for port in self.ports
+        ]
+        return replace(self, config=without_empty(config), ports=ports)
 
 
 class OverlayEndpoint(Record, frozen=True):

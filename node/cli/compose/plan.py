@@ -311,10 +311,15 @@ def _forward_steps(stack: Stack, site: Site) -> list[Step]:
             present = one
         else:
             steps.append(Step("delete", "forward", one["listen_address"]))
-    if wanted and (present is None or present["ports"] != wanted["ports"]):
+    if wanted and (present is None or _bound_ports(present) != wanted["ports"]):
         ports = ", ".join(f"{port['listen_port']}/{port['protocol']}" for port in wanted["ports"])
         steps.append(Step("change" if present else "create", "forward", wanted["listen_address"], ports))
     return steps
+
+
+def _bound_ports(forward: Json) -> list[Json]:
+    """Return a forward's ports without their target addresses, which the daemon fills in."""
+    return [{key: value for key, value in port.items() if key != "target_address"} for port in forward["ports"]]
 
 
 def _cleanup(owner: Owner, site: Site, *, with_data: bool) -> list[Step]:

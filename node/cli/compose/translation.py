@@ -412,9 +412,8 @@ class _Translation:
 
     def _forward(self, name: str, port: Port) -> None:
         if self._public_network:
-            target = protection.forward_target(self._options.address, self._addresses(name, self._public_network))
             entry = {"description": name, "protocol": port.protocol, "listen_port": port.host}
-            entry |= {"target_port": port.container, "target_address": target}
+            entry |= {"target_port": port.container, "target_instance": self._owner.instance_name(name)}
             if entry not in self._forwarded:
                 self._forwarded.append(entry)
 

@@ -2,6 +2,7 @@
 
 `update_affected` runs after every transaction function, so no way of adding, moving or removing a NIC can miss it. If a
 profile or a subnet affects more ports than fit into a transaction, all are validated and the leader writes the rest.
+The forwards that are bound to an instance change together with its ports.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -12,7 +13,7 @@ import msgspec
 from lxdnode.drivers.network import acl
 from lxdnode.node.errors import AlreadyExists, Invalid, error_context
 from lxdnode.node.instances.config import volatile
-from lxdnode.node.networks import acls, nic_aliases, port_addresses, used_by
+from lxdnode.node.networks import acls, bindings, nic_aliases, port_addresses, used_by
 from lxdnode.node.records import stacks
 from lxdnode.node.records.instances import INSTANCES, STATUS, Devices, Expanded, Status, expand, profile_users
 from lxdnode.node.records.networks import (
@@ -216,6 +217,7 @@ def _update(tx: Tx, id: str, is_required: _IsRequired) -> None:
         tx.delete(PORT_INDEX, id)
     elif changed != index:
         tx.put(PORT_INDEX, id, changed)
+    bindings.follow(tx, id)
 
 
 def _overlays(view: View, instance: Expanded) -> dict[str, str]:

@@ -1,12 +1,14 @@
 """Find the instances behind an external address: their members, and what their own health checks say."""
 
 from ipaddress import ip_address
+from typing import NamedTuple
 
 from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.networks import port_addresses
 from lxdnode.node.records.external_addresses import LoadBalancer, Service, holding_of
 from lxdnode.node.records.healthcheck_keys import check_of
 from lxdnode.node.records.instances import HEALTH, HEALTHY, INSTANCES, RUNNING, STATUS, expand
+from lxdnode.node.records.networks import MISSING, Forward
 from lxdnode.node.store.tables import View
 
 ONLINE = "online"
@@ -25,6 +27,41 @@ def backend_members(view: View, service: Service) -> set[int]:
         if port and status and status.volatile.get("volatile.last_state.power") == "RUNNING":
             members.add(port.member)
     return members
+
+
+class Vacancy(NamedTuple):
+    """Targets of an external address that no instance is behind.
+
+    Attributes:
+        message: Describes the first such target, as a predicate of which the address is the subject.
+        is_total: The address has no other target.
+    """
+
+    message: str
+    remedy: str
+    is_total: bool
+
+
+def vacancy(view: View, service: Service) -> Vacancy | None:
+    """Return what is wrong with the targets of an external address, or None if an instance is behind each."""
+    network = holding_of(view, service.address).network
+    overlay = service.network.name
+    addresses = service.target_addresses
+    vacant = sorted(address for address in addresses if not port_addresses.holder(view, network, address))
+    is_total = len(vacant) == len(addresses)
+    targets = service.record.targets.values() if isinstance(service.record, Forward) else ()
+    name = min((target.instance for target in targets if not target.address), default="")
+    if name.endswith(MISSING):
+        message = f"leads to {name.removesuffix(MISSING)}, which has been deleted or has left the project"
+        return Vacancy(message, "Restore the instance, set another target_instance, or delete the forward", is_total)
+    if name:
+        message = f'leads to {name}, which has no IPv{ip_address(service.address).version} address on "{overlay}"'
+        return Vacancy(message, f'Attach {name} to "{overlay}", or change the forward', is_total)
+    if vacant:
+        remedy = 'Change the target to an address from "lxc network list-leases"'
+        remedy += ", or set target_instance, which follows the instance" if targets else ""
+        return Vacancy(f'leads to {vacant[0]}, which no NIC on "{overlay}" has', remedy, is_total)
+    return None
 
 
 async def of_instances(view: View, service: Service) -> dict[str, str]:

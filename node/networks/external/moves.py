@@ -154,8 +154,8 @@ async def wait_until_applied(node: Node, address: str) -> None:
 def _describe(node: Node, address: str) -> str:
     view = node.store.view()
     service = find_service(view, address)
-    status = Candidates(view, node.members).status(service) if service else None
-    return status.message if status and status.status in ("Down", "Moving") else 'see "lxd-node address list"'
+    state = Candidates(view, node.members).state(service) if service else None
+    return state.message if state and state.status in ("Down", "Moving") else 'see "lxd-node address list"'
 
 
 async def _wait(node: Node, condition: Callable[[View], bool], seconds: float = _TIMEOUT) -> bool:

@@ -10,10 +10,11 @@ import msgspec
 from lxdnode.node.members.db import hosts, name_of
 from lxdnode.node.members.members import Members
 from lxdnode.node.networks.external import db
-from lxdnode.node.networks.external.backend_health import backend_members
+from lxdnode.node.networks.external.backend_health import backend_members, vacancy
 from lxdnode.node.networks.external.decision import Paths, Situation, decide
 from lxdnode.node.records.external_addresses import REACH, Reach, Service, find_service, holding_of
 from lxdnode.node.records.members import Member, settings_of
+from lxdnode.node.records.networks import Forward
 from lxdnode.node.records.offsite_backups import is_paused
 from lxdnode.node.store.tables import View
 
@@ -28,7 +29,8 @@ class AddressStatus(msgspec.Struct):
         location: The member that holds the address, or "".
         interface: Where that member answers ARP or neighbour solicitations. If "", the address must be routed to it.
         status: `Protected` if it would fail over, `Unprotected` if it only works, `Moving` or `Down`.
-        message: Why it is not `Protected`.
+        message: Why it is not `Protected`, and which of its targets has no instance.
+        instances: The names of the instances to which it is bound.
     """
 
     address: str
@@ -39,6 +41,7 @@ class AddressStatus(msgspec.Struct):
     interface: str
     status: str
     message: str
+    instances: list[str]
 
 
 class Problem(Enum):
@@ -164,7 +167,13 @@ class Candidates:
         identity = (address, service.network.project, service.network.name, service.type)
         state = self.state(service)
         message = "" if state.status == "Protected" else state.message
-        return AddressStatus(*identity, location_of(view, address), reach.interface, state.status, message)
+        status = state.status
+        if status != "Down" and (vacant := vacancy(view, service)):
+            status = "Down" if vacant.is_total else status
+            message = f"it {vacant.message}" + (f"; {message}" if message and not vacant.is_total else "")
+        targets = service.record.targets.values() if isinstance(service.record, Forward) else ()
+        instances = sorted({target.instance for target in targets} - {""})
+        return AddressStatus(*identity, location_of(view, address), reach.interface, status, message, instances)
 
     def state(self, service: Service) -> State:
         """Return the state of an address."""

@@ -185,6 +185,50 @@ def test_forward_works_from_everywhere_and_shows_the_client(site: Site, version:
         stray.connect((address, 8443))
 
 
+def test_bound_forward_follows_its_instance(site: Site) -> None:
+    api = site.api
+    address = "10.94.0.104"
+    launch(api, "web", "front", "m1")
+    port = {"protocol": "tcp", "listen_port": "80", "target_instance": "web"}
+    api.post(FORWARDS, {"listen_address": address, "ports": [port]})
+    api.lxc("network", "forward", "set", "front", address, "target_instance=two")  # lxc does not know the port's field.
+
+    def reaches(name: str) -> bool:
+        guest = Guest(f"/proc/{api.get(f'/1.0/instances/{name}/state')['pid']}/ns/net", {4: ""})
+        with guest.listen(4, 80), open_socket(site.outside.namespace, address) as client:
+            client.settimeout(1)
+            client.connect((address, 80))
+        return True
+
+    def listed() -> Any:
+        return next(row for row in api.get(ADDRESSES) if row["address"] == address)
+
+    api.lxc("config", "device", "set", "web", "eth0", "ipv4.address=10.96.0.60")
+    api.lxc("restart", "--force", "web")
+    within(40, "the static address is reached", lambda: reaches("web"))
+
+    api.lxc("stop", "--force", "web")
+    api.lxc("export", "web", str(exported := site.cluster[1].directory / "web.tar.gz"))
+    api.lxc("delete", "web")
+    assert "web, which has been deleted" in listed()["message"]
+
+    def is_refused() -> bool:
+        with suppress(ConnectionRefusedError):
+            return not reaches("two")
+        return True
+
+    within(20, "the port does not fall to the default target", is_refused)
+    api.lxc("import", str(exported))
+    api.put(f"{FORWARDS}/{address}", api.get(f"{FORWARDS}/{address}") | {"config": {}})
+    api.lxc("config", "device", "set", "web", "eth0", "network=back")
+    api.lxc("start", "web")
+    within(40, "the restored instance is reached on its new overlay", lambda: reaches("web"))
+    assert (listed()["network"], listed()["instances"]) == ("back", ["web"])
+    api.lxc("delete", "--force", "web")
+    assert listed()["status"] == "Down"
+    api.lxc("network", "forward", "delete", "back", address)
+
+
 @BOTH
 def test_connection_survives_a_move_between_other_members(site: Site, version: int) -> None:
     address = PUBLIC[version]

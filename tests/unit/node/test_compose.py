@@ -233,11 +233,9 @@ def test_volume_path_with_a_disk_of_the_user_gets_no_other() -> None:
 
 
 def test_address_takes_all_ports_but_those_for_another_address() -> None:
-    site = replace(SITE, addresses={(NETWORK, "shop-web"): ["10.0.0.2", "fd00::2"]})
-    stack = stack_of({"web": {"ports": ["81:80", "127.0.0.1:5:5"]}}, site, address="192.0.2.1", protect=True)
-    assert stack.forward and [(one["listen_port"], one["target_address"]) for one in stack.forward["ports"]] == [
-        ("81", "10.0.0.2")
-    ]
+    stack = stack_of({"web": {"ports": ["81:80", "127.0.0.1:5:5"]}}, SITE, address="192.0.2.1", protect=True)
+    assert stack.forward
+    assert [(port["listen_port"], port["target_instance"]) for port in stack.forward["ports"]] == [("81", "shop-web")]
     assert [one["listen"] for one in stack.services[0].devices.values() if "listen" in one] == ["tcp:127.0.0.1:5"]
 
 

@@ -76,7 +76,7 @@ class Cluster(ContainerDatabase):
 
     def forward(self, address: str, network: str = "", member: int = 0) -> None:
         record = Forward(listen_address=address, member=member)
-        self.transact(lambda tx: forwards.create(tx, network or self.net, record))
+        self.transact(lambda tx: forwards.create(tx, network or self.net, record, str))
 
     def claim(self, member: int, is_leased: bool = True) -> bool:
         self.transact(lambda tx: db.claim(tx, ADDRESS, member, tx.revision(HOLDINGS, ADDRESS), is_leased))

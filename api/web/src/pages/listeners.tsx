@@ -51,12 +51,23 @@ export const FORWARD: Kind = {
   form: (value, change) => (
     <>
       <Input
+        label="Default target instance"
+        help="On an overlay, the address follows this instance"
+        value={value.config?.target_instance ?? ""}
+        onChange={(event) => change({ config: { ...value.config, target_instance: event.target.value } })}
+      />
+      <Input
         label="Default target address"
         help="Receives the traffic that matches no port"
         value={value.config?.target_address ?? ""}
         onChange={(event) => change({ config: { ...value.config, target_address: event.target.value } })}
       />
-      <Rows noun="Port" fields={[...LISTEN, ...TARGET]} value={value.ports} onChange={(ports) => change({ ports })} />
+      <Rows
+        noun="Port"
+        fields={[...LISTEN, { name: "target_instance", label: "Target instance" }, ...TARGET]}
+        value={value.ports}
+        onChange={(ports) => change({ ports })}
+      />
     </>
   ),
 };
@@ -97,10 +108,12 @@ interface ListProps {
 
 function describeTargets({ ports, config }: Listener): string {
   const mapped = (ports ?? []).map((port) => {
-    const target = "target_backend" in port ? port.target_backend.join(", ") : port.target_address;
+    const target =
+      "target_backend" in port ? port.target_backend.join(", ") : (port.target_instance ?? port.target_address);
     return `${port.protocol} ${port.listen_port} → ${target}`;
   });
-  return [...mapped, ...(config.target_address ? [`default → ${config.target_address}`] : [])].join("; ");
+  const others = config.target_instance ?? config.target_address;
+  return [...mapped, ...(others ? [`default → ${others}`] : [])].join("; ");
 }
 
 export function ListenerList(props: ListProps) {

@@ -1,0 +1,169 @@
+"""A forward that is bound to an instance follows that instance, and never leads to another."""
+
+from typing import Any
+
+import pytest
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from lxdnode.drivers.network.external import balancing
+from lxdnode.drivers.network.forwards import Port, Target
+from lxdnode.node.errors import Invalid
+from lxdnode.node.instances import db as instance_db
+from lxdnode.node.networks import forwards
+from lxdnode.node.networks.external.backend_health import vacancy
+from lxdnode.node.records.external_addresses import Service, find_service, fixed_addresses, holding_of
+from lxdnode.node.records.instances import INSTANCES, expand
+from lxdnode.node.records.networks import Forward
+from lxdnode.node.store.tables import REFS
+from tests.harness.fakes.overlay_db import Database, nic
+
+ADDRESS = "192.0.2.100"
+SQL = Port(protocol="tcp", listen_port="5432", target_instance="db")
+
+
+class Site(Database):
+    """`ADDRESS` leads to `web` (10.0.0.2), except for the port 5432, which leads to `db` (10.0.0.3)."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.set_profile(nic())
+        self.create("web")
+        self.create("db")
+        record = Forward(listen_address=ADDRESS, config={"target_instance": "web"}, ports=[SQL])
+        self.transact(lambda tx: forwards.create(tx, self.net, record, self.find))
+
+    def find(self, name: str) -> str:
+        return self.view.get_by_name(INSTANCES, name)[0]
+
+    @property
+    def service(self) -> Service:
+        service = find_service(self.view, ADDRESS)
+        assert service is not None
+        return service
+
+    @property
+    def forward(self) -> Forward:
+        assert isinstance(self.service.record, Forward)
+        return self.service.record
+
+    @property
+    def web(self) -> Target:
+        return self.forward.targets["default"]
+
+    @property
+    def problem(self) -> str:
+        found = vacancy(self.view, self.service)
+        return found.message if found else ""
+
+    def put(self, **fields: Any) -> None:
+        network = holding_of(self.view, ADDRESS).network
+        self.transact(lambda tx: forwards.put(tx, network, replace(self.forward, **fields), self.find))
+
+    def remove(self, id: str) -> dict[str, str]:
+        """Delete an instance, and return the keys that its backup would have."""
+        config = dict(expand(self.view, id).local)
+        self.transact(lambda tx: instance_db.delete_records(tx, id))
+        return config
+
+
+@pytest.fixture
+def site() -> Site:
+    return Site()
+
+
+def test_targets_follow_the_name_the_address_and_the_subnet(site: Site) -> None:
+    assert site.forward.targets == {"default": ("10.0.0.2", "web"), "5432/tcp": ("10.0.0.3", "db")}
+    site.transact(lambda tx: instance_db.rename(tx, "db", "sql"))
+    site.configure({"ipv4.address": "10.1.0.1/24"})
+    site.update("web", devices=nic({"ipv4.address": "10.1.0.50"}))
+    assert site.forward.targets == {"default": ("10.1.0.50", "web"), "5432/tcp": (site.port("db").ipv4, "sql")}
+    (web,), (sql,) = fixed_addresses(site.view, "web"), fixed_addresses(site.view, "db")
+    assert (web.is_default, web.ports, web.target_address) == (True, [], "10.1.0.50")
+    assert (sql.is_default, sql.ports) == (False, site.forward.ports)
+    assert not site.problem
+
+
+def test_forward_moves_to_another_overlay_with_its_last_target(site: Site) -> None:
+    site.add_network("other", {"ipv4.address": "10.9.0.1/24", "ipv6.address": "none"})
+    site.update("web", devices=nic({"network": "other"}))
+    assert (site.service.network.name, site.web) == ("net", ("", "web"))
+    assert site.problem == 'leads to web, which has no IPv4 address on "net"'
+    site.set_profile(nic({"network": "other"}))
+    assert (site.service.network.name, site.service.target_addresses) == ("other", {"10.9.0.2", "10.9.0.3"})
+    assert not site.problem
+
+
+def test_namesake_with_the_same_address_is_bound_only_on_request(site: Site) -> None:
+    site.remove("web")
+    site.create("new", "web", devices=nic({"ipv4.address": "10.0.0.2"}))
+    site.put(description="written back")
+    assert site.web == ("", "web (missing)")
+    assert "web, which has been deleted" in site.problem
+    site.put(config={"target_instance": "web"})
+    assert site.web == ("10.0.0.2", "web")
+
+
+@pytest.mark.parametrize("id", ["web", "restored"])
+def test_restored_instance_gets_its_address_back(site: Site, id: str) -> None:
+    config = site.remove("web")
+    site.create("test", config=config, is_temporary=True)
+    site.remove("test")
+    site.create("foreign", config=config, project="p")
+    assert site.web == ("", "web (missing)")
+    site.create(id, "web", config=config)
+    assert site.web == (site.port(id).ipv4, "web")
+    site.create("second", config=config)
+    assert site.web.instance == "web"
+
+
+def test_address_stays_in_its_project(site: Site) -> None:
+    site.add_network("net", {"ipv4.address": "10.9.0.1/24", "ipv6.address": "none"}, "p")
+    site.set_profile(nic(), "p")
+    site.put(ports=[])
+    site.transact(lambda tx: instance_db.rename(tx, "web", "secret", "p"))
+    assert (site.service.network.project, site.web) == ("default", ("", "web (missing)"))
+    site.transact(lambda tx: instance_db.rename(tx, "web", "back", "default"))
+    assert site.web == (site.port("web").ipv4, "back")
+
+
+def test_ports_of_a_missing_instance_do_not_reach_the_default_target(site: Site) -> None:
+    site.remove("db")
+    rules = [rule for rule in balancing.ruleset(site.service.distribution()) if rule.startswith("ip daddr")]
+    assert [rule.split()[-1] for rule in rules] == ["return", "10.0.0.2"]
+
+
+@pytest.mark.parametrize(
+    ("instance", "address", "expected"),
+    [
+        (UNSET, "10.0.0.3", ("10.0.0.3", "db")),  # What lxc writes back.
+        (UNSET, "10.0.0.9", ("10.0.0.9", "")),
+        ("", "10.0.0.3", ("10.0.0.3", "")),
+        ("db", "", ("10.0.0.3", "db")),
+        ("web", "10.0.0.3", ("10.0.0.2", "web")),
+    ],
+)
+def test_edit_of_a_bound_port(site: Site, instance: Any, address: str, expected: tuple[str, str]) -> None:
+    site.put(ports=[replace(SQL, target_instance=instance, target_address=address)])
+    assert site.forward.targets["5432/tcp"] == expected
+    assert bool(fixed_addresses(site.view, "db")) == (expected[1] == "db")
+
+
+def test_target_that_cannot_take_effect_is_refused(site: Site) -> None:
+    with pytest.raises(Invalid, match="Unset target_instance first"):
+        site.put(config=site.forward.config | {"target_address": "10.0.0.9"})
+    site.create("alone", devices={"eth0": {"type": "none"}})
+    with pytest.raises(Invalid, match='no IPv4 address on the network "net"'):
+        site.put(config={"target_instance": "alone"})
+
+
+def test_plain_target_without_an_instance_is_reported(site: Site) -> None:
+    site.put(config={"target_address": "10.0.0.2"})
+    site.update("web", devices=nic({"ipv4.address": "10.0.0.50"}))
+    assert site.problem == 'leads to 10.0.0.2, which no NIC on "net" has'
+
+
+def test_deleted_forward_leaves_no_index_entries(site: Site) -> None:
+    site.remove("web")
+    site.transact(forwards.delete_external)
+    assert [group for group in site.state.groups(REFS.name) if group.startswith("bound:")] == []
