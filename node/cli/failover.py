@@ -6,6 +6,7 @@ from urllib.parse import quote
 
 import click
 
+from lxdnode.node.cli import stacks
 from lxdnode.node.cli.addresses import ADDRESSES
 from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import ApiError, Client, state_directory
@@ -27,12 +28,13 @@ def failover() -> None:
 def list_instances(directory: str | None, style: str) -> None:
     """List the instances with cluster.failover=true, and the age of their replicas in seconds.
 
-    GROUP names the instances that share volumes with one, and so fail over with it.
+    The instances of a stack fail over together. GROUP names any further instances that fail over with an instance,
+    because they share a volume.
 
     Below the table are the addresses that would not follow their instance to another member, and diverged data.
     """
     rows = Client(state_directory(directory)).request("GET", "/1.0/cluster/failover")
-    show(rows, _COLUMNS, style)
+    show(_without_stacks_in_groups(rows) if style == "table" else rows, _COLUMNS, style)
     bound = [f"{row['project']}/{row['name']}: {phrase}" for row in rows for phrase in row.get("bound_addresses", ())]
     if bound and style == "table":
         click.echo("These addresses would not follow their instance. Those on an overlay network do:")
@@ -44,14 +46,24 @@ def list_instances(directory: str | None, style: str) -> None:
         _show_copies(left, "table", "project", "instance")
 
 
+def _without_stacks_in_groups(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Leave an instance's own stack out of its `group`, because a table shows that stack already."""
+    stack_of = {(row["project"], row["name"]): row["stack"] for row in rows if row.get("stack")}
+    return [
+        row | {"group": [name for name in row["group"] if stack_of.get((row["project"], name)) != row.get("stack", "")]}
+        for row in rows
+    ]
+
+
 @failover.command()
 @directory_option
 @project_option
 @click.argument("name")
 def replicate(directory: str | None, project: str, name: str) -> None:
-    """Update the replica of the instance NAME now, and wait until it is complete."""
+    """Update the replica of the stack or instance NAME now, and wait until it is complete."""
+    client = Client(state_directory(directory))
     with progress("replicating"):
-        Client(state_directory(directory)).request("POST", _url(project, name, "replica"))
+        client.request("POST", _url(project, stacks.instance_for(client, project, name), "replica"))
     report_change(f"Replicated {name}", project)
 
 
@@ -62,7 +74,9 @@ def replicate(directory: str | None, project: str, name: str) -> None:
 @click.option("--copy", metavar="COPY", default="", help="The copy to start if the instance has no replica.")
 @click.argument("name")
 def force(directory: str | None, project: str, yes: bool, copy: str, name: str) -> None:
-    """Fail over the instance NAME and all that share its volumes now, after showing how much could be lost.
+    """Fail over the stack or instance NAME now, after showing how much could be lost.
+
+    An instance fails over with its stack, and with the instances that share its volumes.
 
     It starts on another member once its own has confirmed that it is stopped, or that member's lease has expired.
 
@@ -71,13 +85,13 @@ def force(directory: str | None, project: str, yes: bool, copy: str, name: str) 
     """
     client = Client(state_directory(directory))
     statuses = client.request("GET", "/1.0/cluster/failover")
-    status = next((one for one in statuses if (one["project"], one["name"]) == (project, name)), None)
+    own = [status for status in statuses if status["project"] == project]
+    status = next((status for key in ("name", "stack") for status in own if status.get(key) == name), None)
     if status is None:
-        raise ApiError(f'Project "{project}" has no instance "{name}" with cluster.failover=true')
+        raise ApiError(f'Project "{project}" has no stack or instance "{name}" with cluster.failover=true')
+    name = status["name"]
     if status["group"]:
-        click.echo(
-            f"{name} shares volumes with {', '.join(status['group'])}. All of them stop, and fail over together."
-        )
+        click.echo(f"{name} fails over together with {', '.join(status['group'])}, so all of them stop.")
     if status["copies"]:
         copy = _choose_copy(status, copy, may_ask=not yes)
     elif status["replica_taken_at"]:

@@ -20,10 +20,14 @@ def health(directory: str | None, project: str, style: str, name: str) -> None:
     client = Client(state_directory(directory))
     query = f"project={quote(project, safe='')}"
     if name:
-        states = {name: client.request("GET", f"/1.0/instances/{quote(name, safe='')}/state?{query}")}
+        instances = [client.request("GET", f"/1.0/instances/{quote(name, safe='')}?recursion=1&{query}")]
     else:
-        states = {one["name"]: one["state"] for one in client.request("GET", f"/1.0/instances?recursion=2&{query}")}
-    rows = [{"name": one} | state["health"] for one, state in sorted(states.items()) if state and "health" in state]
+        instances = client.request("GET", f"/1.0/instances?recursion=2&{query}")
+    rows = [
+        {"name": instance["name"], "stack": instance.get("stack", "")} | instance["state"]["health"]
+        for instance in sorted(instances, key=lambda instance: instance["name"])
+        if "health" in (instance["state"] or {})
+    ]
     if name and not rows:
         raise ApiError(f'Instance "{name}" is not running, or has no health check')
     show(rows, ("name", "status", "failures", "message"), style)

@@ -4,6 +4,7 @@ from urllib.parse import quote, urlencode
 
 import click
 
+from lxdnode.node.cli import stacks
 from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
@@ -16,13 +17,14 @@ from lxdnode.node.cli.output import progress
 @click.option("--target", metavar="MEMBER", required=True, help="The member to move to, or @GROUP for any in a group.")
 @click.argument("name")
 def move(directory: str | None, project: str, target: str, name: str) -> None:
-    """Move the instance NAME with all that share its volumes.
+    """Move the stack or instance NAME to another member.
 
-    Their data is copied while they run. They are then stopped, and start on the other member in their order. If that
-    fails, all of them stay. For anything else, use "lxc move".
+    An instance moves with its stack, and with the instances that share its volumes. Their data is copied while they
+    run. They are then stopped, and start on the other member in their order. If that fails, all of them stay. For
+    anything else, use "lxc move".
     """
     client = Client(state_directory(directory))
-    url = f"/1.0/instances/{quote(name, safe='')}"
+    url = f"/1.0/instances/{quote(stacks.instance_for(client, project, name), safe='')}"
     body = {"migration": True, "live": False, "with_group": True}
     with progress(f"Moving {name}"):
         result = client.request("POST", f"{url}?{urlencode({'project': project, 'target': target})}", body)

@@ -42,11 +42,16 @@ yes_option = click.option("--yes", is_flag=True, help="Do not prompt for confirm
 def show(rows: Sequence[dict[str, Any]], columns: Sequence[str], style: str) -> None:
     """Print rows in the given format. Tables and CSV show only `columns`; JSON and YAML show all fields.
 
-    The columns `time`, `since`, `until` and `*_at` hold what `format_time` takes.
+    The columns `time`, `since`, `until` and `*_at` hold what `format_time` takes. If any row has a `stack`, a table
+    puts the rows of each stack together, and names the stack in a column before `name`.
     """
     if style in ("json", "yaml"):
         show_object(list(rows), style)
         return
+    if style == "table" and "name" in columns and "stack" not in columns and any(row.get("stack") for row in rows):
+        position = columns.index("name")
+        columns = (*columns[:position], "stack", *columns[position:])
+        rows = _with_stacks_together(rows)
     cells = [[_cell(column, row.get(column)) for column in columns] for row in rows]
     if style == "csv":
         text = io.StringIO()
@@ -55,6 +60,14 @@ def show(rows: Sequence[dict[str, Any]], columns: Sequence[str], style: str) -> 
     else:
         header = [column.replace("_", " ").upper() for column in columns]
         click.echo("\n".join(_table_lines([header, *cells], _terminal_width())))
+
+
+def _with_stacks_together(rows: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Move the rows of each stack up to the first of them, and keep the order otherwise."""
+    groups: dict[object, list[dict[str, Any]]] = {}
+    for number, row in enumerate(rows):
+        groups.setdefault((row.get("project"), row["stack"]) if row.get("stack") else number, []).append(row)
+    return [row for group in groups.values() for row in group]
 
 
 def show_object(value: object, style: str) -> None:

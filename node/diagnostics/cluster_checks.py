@@ -1,5 +1,6 @@
 """Diagnostic checks of the cluster's members, clocks and certificates, as this member sees them."""
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
 import trio
@@ -13,10 +14,12 @@ from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.address_overrides import moved_settings
 from lxdnode.node.members.members import BLOCKED, OFFLINE, Members, daemon_version, member_status
+from lxdnode.node.records import stacks
 from lxdnode.node.records.certificates import TABLES
 from lxdnode.node.records.instances import INSTANCES, STOPPED, Expanded, expand
 from lxdnode.node.records.members import settings_of
 from lxdnode.node.records.notifications import NO_QUORUM_REMEDY, Severity
+from lxdnode.node.records.projects import qualify
 from lxdnode.node.records.schema_version import required_release
 from lxdnode.node.server.tls_endpoints import is_missing_on_host
 from lxdnode.node.settings.keys import HEALING_THRESHOLD
@@ -124,7 +127,16 @@ async def instances_at_stake(view: View, member: int, members: Members) -> str:
 
 
 def _names(instances: Sequence[Expanded]) -> str:
-    names = sorted(instance.qualified_name for instance in instances)
+    """List instances for a message, with those of a stack together."""
+    by_stack = defaultdict[tuple[str, str], list[str]](list)
+    names = []
+    for instance in instances:
+        if stacks.name_of(instance.record):
+            by_stack[stacks.key_of(instance.record)].append(instance.name)
+        else:
+            names.append(instance.qualified_name)
+    names += [f"stack {qualify(*stack)} ({', '.join(sorted(own))})" for stack, own in by_stack.items()]
+    names.sort()
     others = len(names) - _MAX_NAMED
     return ", ".join(names[:_MAX_NAMED]) + (f" and {others} more" if others > 0 else "")
 

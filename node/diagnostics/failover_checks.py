@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 
 from lxdnode.drivers.config import format_size
+from lxdnode.node.diagnostics import stack_findings
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding, Skip
 from lxdnode.node.failover import copies, freshness, full_pools, replica_db, status
@@ -15,7 +16,7 @@ from lxdnode.node.members import db as member_db
 from lxdnode.node.projects.keys import REPLICA_SIZE_RATIO
 from lxdnode.node.records.failover import FAILING_OVER, LEASES, suffix_of
 from lxdnode.node.records.instance_keys import FAILOVER_STANDBY, LEFT_FULL_POOL
-from lxdnode.node.records.instances import INSTANCES, Expanded, expand
+from lxdnode.node.records.instances import INSTANCES, Expanded, Instance, expand
 from lxdnode.node.records.lifecycle_events import url
 from lxdnode.node.records.projects import project_flag, qualify
 from lxdnode.node.storage import pool_contents
@@ -30,7 +31,8 @@ async def check_failover(context: Context) -> list[Finding]:
     if context.require_daemon().node.members.has_lost_quorum():
         # The check of the members names the instances. What is found here would be notified when it is no longer true.
         raise Skip("the check requires a quorum")
-    findings = [*_instances(context, failover), *_recent_failovers(context), *_diverged_data(context)]
+    findings = stack_findings.merge([*_instances(context, failover), *_recent_failovers(context)])
+    findings += _diverged_data(context)
     own = status.requested(context.view, context.member)
     findings += [_left_full_pool(instance) for instance in own if LEFT_FULL_POOL in instance.status.volatile]
     if failover.lease.error:
@@ -39,7 +41,7 @@ async def check_failover(context: Context) -> list[Finding]:
     return findings
 
 
-def _instances(context: Context, failover: Failover) -> Iterator[Finding]:
+def _instances(context: Context, failover: Failover) -> Iterator[tuple[Instance, Finding]]:
     view = context.view
     own = {instance.id for instance in status.requested(view, context.member)}
     stranded = {id for _member, lease in view.all(LEASES) for id in lease.problems}
@@ -52,13 +54,13 @@ def _instances(context: Context, failover: Failover) -> Iterator[Finding]:
         instance = expand(view, id)
         current, errors = status.status_of(view, instance, context.require_daemon().node.members), failover.errors(id)
         if current.unencrypted_pool and id in own:
-            yield _unencrypted_replica(instance, current)
+            yield instance.record, _unencrypted_replica(instance, current)
         if id in own and current.full_pool and current.status in ("Degraded", "Unprotected"):
-            yield _lack_of_space(context, instance, current, current.full_pool)
+            yield instance.record, _lack_of_space(context, instance, current, current.full_pool)
             continue
         problem = report.problem_of(other.id for other in groups.of(view, instance))
         if id in own and current.status == "Unprotected" and problem and problem.cause == "too large":
-            yield _too_large(instance, current)
+            yield instance.record, _too_large(instance, current)
             continue
         if current.message == status.NO_REPLICA and id not in stranded and failover.awaits_replica(id):
             continue  # Its first replication is running, and the user has nothing to fix.
@@ -70,7 +72,7 @@ def _instances(context: Context, failover: Failover) -> Iterator[Finding]:
             kind = FindingType.FAILOVER_ERROR
         else:
             continue
-        yield Finding(
+        finding = Finding(
             kind,
             "moderate" if id in own and current.status in ("Protected", "Degraded") else "high",
             f'Instance "{instance.qualified_name}": ' + "; ".join(filter(None, (current.message, *errors))),
@@ -80,6 +82,7 @@ def _instances(context: Context, failover: Failover) -> Iterator[Finding]:
             cluster_wide=id not in own and not errors,
             is_outage=id in stranded and failover_policy.should_run(instance),
         )
+        yield instance.record, finding
 
 
 def _lack_of_space(
@@ -216,7 +219,7 @@ def unrecorded_diverged_data(orphans: Iterable[Located]) -> list[Finding]:
     ]
 
 
-def _recent_failovers(context: Context) -> Iterator[Finding]:
+def _recent_failovers(context: Context) -> Iterator[tuple[Instance, Finding]]:
     for instance in status.requested(context.view, context.member):
         last = status.status_of(context.view, instance, context.require_daemon().node.members).last_failover
         if last is None or datetime.now(UTC) - last.at > _RECENT:
@@ -226,7 +229,7 @@ def _recent_failovers(context: Context) -> Iterator[Finding]:
         if last.lost_since:
             loss = f"Any writes after {last.lost_since:%F %T} UTC are missing"
             remedy = f"{copies.command('diverged list', instance.project)} shows where they are, if there were some"
-        yield Finding(
+        finding = Finding(
             FindingType.FAILED_OVER,
             "moderate" if last.lost_since else "low",
             f'Instance "{instance.qualified_name}" failed over from {last.source} at {last.at:%F %T} UTC, because '
@@ -236,3 +239,4 @@ def _recent_failovers(context: Context) -> Iterator[Finding]:
             url("instances", instance.name, project=instance.project),
             is_event=True,
         )
+        yield instance.record, finding

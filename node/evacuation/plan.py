@@ -13,6 +13,7 @@ from lxdnode.node.instances.placement import placement
 from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members.db import name_of
 from lxdnode.node.moves import volumes
+from lxdnode.node.records import stacks
 from lxdnode.node.records.failover import replicas_of
 from lxdnode.node.records.instances import INSTANCES, STOPPED, Expanded, expand
 from lxdnode.node.state import Node
@@ -49,6 +50,7 @@ class PlannedInstance(msgspec.Struct):
         volumes: The custom volumes that move with it, as POOL/NAME.
         reason: Why it does not move, moves with others, does not move live or is paused for long, or "". It also
             names the target's own volumes that the instance uses after the move.
+        stack: The stack that it belongs to, or "".
     """
 
     name: str
@@ -58,6 +60,7 @@ class PlannedInstance(msgspec.Struct):
     target: str
     volumes: list[str]
     reason: str
+    stack: str = ""
 
 
 def decide(
@@ -158,6 +161,7 @@ async def preview(view: View, node: Node, member: int, override: str) -> list[Pl
             targets |= dict.fromkeys(decision.others, decision.target)
         state = instance.status.state
         row = PlannedInstance(instance.name, instance.project, state, decision.mode, "", [], decision.reason)
+        row.stack = stacks.name_of(instance.record)
         if decision.target:
             planned.append((decision.target, placement.Workload.of(instance)))
             group = [instance, *(expand(view, id) for id in decision.others)]

@@ -14,6 +14,7 @@ from lxdnode.node.instances import failover_policy, failures, groups
 from lxdnode.node.machinery.timeutil import to_datetime
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.members import Members
+from lxdnode.node.records import stacks
 from lxdnode.node.records.failover import (
     FAILING_OVER,
     FAILOVERS,
@@ -64,6 +65,7 @@ class FailoverStatus(msgspec.Struct):
             transfers fail or a pool is full. One that would fail over, but does not serve where it is, is `Down`,
             `Restarting` or `Unhealthy`.
         message: Why it is not `Protected`, or that slow transfers lengthen its interval.
+        stack: The stack that it belongs to, or "".
         group: The other instances that fail over with it: its stack, and those that share local volumes.
         standby: The member that has or receives the replica. It is "" on shared storage.
         unencrypted_pool: A pool that is encrypted on the instance's member, but not on the standby, or "".
@@ -85,6 +87,7 @@ class FailoverStatus(msgspec.Struct):
     location: str
     status: str = "Protected"
     message: str = ""
+    stack: str = ""
     group: list[str] = []
     standby: str = ""
     unencrypted_pool: str = ""
@@ -118,7 +121,9 @@ def requested(view: View, member: int | None = None) -> Iterator[Expanded]:
 def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatus:
     """Return the protection of an instance that asks for failover."""
     owner = instance.record.member
-    status = FailoverStatus(instance.name, instance.project, name_of(view, owner))
+    status = FailoverStatus(
+        instance.name, instance.project, name_of(view, owner), stack=stacks.name_of(instance.record)
+    )
     group = groups.of(view, instance)
     status.group = sorted(one.name for one in group if one is not instance)
     complete = [found for found in replica_db.group_replicas(view, group) if found.is_usable]

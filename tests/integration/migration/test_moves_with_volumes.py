@@ -704,7 +704,7 @@ def test_commands_fail_over_a_group_once_and_name_all_of_it(cluster: Cluster, ap
     assert cluster[1].command("failover", "drain").stdout == b"Moved back, front of project default\n"
     assert group.check(boots=2) == "m2"
     declined = api.command("failover", "force", "back", stdin=b"n\n", check=False)
-    assert b"back shares volumes with front. All of them stop" in declined.stdout
+    assert b"back fails over together with front, so all of them stop" in declined.stdout
 
 
 @pytest.mark.release

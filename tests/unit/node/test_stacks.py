@@ -1,15 +1,21 @@
 """A stack is one group on one member, and is protected as a whole or not at all."""
 
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
+from lxdnode.node.cli.output import show
+from lxdnode.node.diagnostics import stack_findings
+from lxdnode.node.diagnostics.finding_types import FindingType
+from lxdnode.node.diagnostics.findings import Finding
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.failover import targets
 from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.moves import volumes
 from lxdnode.node.records import stacks
+from lxdnode.node.records.instances import Instance
 from lxdnode.node.records.members import MEMBERS
 from lxdnode.node.records.storage import POOLS, Pool
 from tests.harness.failover_database import PROTECTED, Database
@@ -128,3 +134,48 @@ def test_new_service_is_placed_with_its_stack(stack: str, member: int) -> None:
     launching = placement.Workload("default", config={"stack.name": "new"})
     workload = placement.Workload("default", config={"stack.name": stack})
     assert placement.choose_member(cluster.view, node, workload, planned=[(3, launching)]) == member
+
+
+def late(name: str, stack: str, reason: str = "its replica is late", **fields: Any) -> tuple[Instance, Finding]:
+    message = f'Instance "{name}": {reason}'
+    finding = Finding(FindingType.CANNOT_FAIL_OVER, "moderate", message, f"Fix {name}", name, **fields)
+    return Instance(name, 1, config={"stack.name": stack} if stack else {}), finding
+
+
+@pytest.mark.parametrize(
+    ("findings", "expected"),
+    [
+        ([late("b", "shop"), late("a", "shop")], {"stack shop": 'Stack "shop" (a, b): its replica is late'}),
+        (
+            [late("a", "shop"), late("b", "shop", "it is ephemeral")],
+            {"stack shop": 'In stack "shop": Instance "a": its replica is late. Instance "b": it is ephemeral'},
+        ),
+        (
+            [late("a", ""), late("b", "shop")],
+            {
+                "a": 'Instance "a": its replica is late',
+                "stack shop": 'In stack "shop": Instance "b": its replica is late',
+            },
+        ),
+    ],
+)
+def test_problem_of_a_stack_is_one_finding(findings: list[tuple[Instance, Finding]], expected: dict[str, str]) -> None:
+    assert {finding.subject: finding.message for finding in stack_findings.merge(findings)} == expected
+
+
+def test_stack_is_down_if_any_service_is() -> None:
+    [finding] = stack_findings.merge([late("a", "shop"), late("b", "shop", is_outage=True)])
+    assert (finding.get_impact(), finding.remedy) == ("down", "Fix b")
+
+
+def test_each_failover_of_a_stack_is_an_event_of_its_own() -> None:
+    events = [late(name, "shop", f"failed over at {hour}", is_event=True) for name in "ab" for hour in (5, 6)]
+    assert len({finding.subject for finding in stack_findings.merge(events)}) == 2
+
+
+def test_table_shows_a_stack_together(capsys: pytest.CaptureFixture[str]) -> None:
+    rows = [{"name": "a", "stack": "shop"}, {"name": "b", "stack": ""}, {"name": "c", "stack": "shop"}]
+    show(rows, ("name",), "table")
+    assert capsys.readouterr().out.split() == "STACK NAME shop a shop c - b".split()
+    show(rows, ("name",), "csv")
+    assert capsys.readouterr().out.split() == ["a", "b", "c"]

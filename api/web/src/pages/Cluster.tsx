@@ -389,7 +389,7 @@ function ForceFailover({ status }: { status: FailoverStatus }) {
     >
       <p>It starts on another member as soon as it has certainly stopped on {location}.</p>
       {status.group.length > 0 && (
-        <p>It shares volumes with {status.group.join(", ")}. All of them stop, and fail over together.</p>
+        <p>It fails over together with {status.group.join(", ")}, so all of them stop.</p>
       )}
       {status.standby && (
         <p>
