@@ -4,7 +4,7 @@ This compares records instead of requests, so it covers copies, imports and rest
 changes no disk, and is committed by that member, so its request is checked with `may_attach` instead.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 
 from lxdnode.drivers.config import is_false, is_true
@@ -55,6 +55,15 @@ def may_attach(view: View, allows: Callable[[Entitlement, str], bool], project: 
     """Return whether a client may attach volumes in a project. `allows` tells whether it has an entitlement in one."""
     owner = effective_project(view, project, VOLUMES_FEATURE)
     return allows(Entitlement.EDIT_VOLUMES, project) or allows(Entitlement.EDIT_VOLUMES, owner)
+
+
+def check_shared_alias(tx: Tx, project: str, alias: str, owners: Iterable[str]) -> None:
+    """Raise Forbidden unless the client may edit the instances, given by ID, whose DNS alias it wants to share."""
+    if origin.get().account is not None and not all(_allows(tx, Entitlement.EDIT, project, id) for id in owners):
+        raise Forbidden(
+            f'not authorized: sharing the DNS alias "{alias}" needs can_edit on each instance that has it: '
+            "ask an administrator"
+        )
 
 
 def _check_volumes(tx: Tx, old: Instance | Profile | None, new: Instance | Profile) -> None:

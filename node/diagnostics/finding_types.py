@@ -56,6 +56,8 @@ class FindingType(StrEnum):
     INSTANCE_RESTARTING = "Instance keeps restarting"
     INSTANCE_UNHEALTHY = "Instance is unhealthy"
     INSTANCE_UPDATE_FAILED = "Instance update has failed"
+    DNS_ALIAS_INACTIVE = "DNS alias is inactive"
+    COPY_WITHOUT_ALIAS = "Copy does not have the DNS alias of its profile"
     APPLICATIONS_CANNOT_START = "Cannot start applications"
     OCI_IMAGES_UNAVAILABLE = "Cannot pull OCI images"
     VMS_UNAVAILABLE = "Instance type not operational"

@@ -1,4 +1,4 @@
-"""Findings for this member's instances that are down, keep restarting or are unhealthy, or whose update has failed."""
+"""Findings for this member's instances that are down or unhealthy, or have a failed update or an inactive alias."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -8,16 +8,19 @@ from lxdnode.drivers.instance_exit import OUT_OF_MEMORY
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.instances import failover_policy, failures
+from lxdnode.node.instances.addresses import dns_names
 from lxdnode.node.machinery.tasks import Task
 from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.records.healthcheck_keys import check_of
 from lxdnode.node.records.instances import (
     FAILURES,
     HEALTH,
+    INSTANCE_ALIASES,
     INSTANCES,
     UNHEALTHY,
     UPDATES,
     Instance,
+    InstanceAliases,
     expand,
     update_error,
 )
@@ -39,9 +42,22 @@ _REMEDIES = {
         '"lxd-node health {0}" shows the last probe. Repair the service, or correct the healthcheck.* keys'
     ),
     FindingType.INSTANCE_UPDATE_FAILED: 'Fix that cause, and run "lxd-node update {0}"',
+    FindingType.DNS_ALIAS_INACTIVE: (
+        'Remove the alias from dns.aliases with "lxc config edit {0}". Or free the name, and restart the instance'
+    ),
+    FindingType.COPY_WITHOUT_ALIAS: (
+        'Run "lxc config device override {0} NIC dns.aliases=". If the copy replaces its original, run '
+        '"lxc config unset {0} volatile.inactive_aliases" instead'
+    ),
 }
 """`{0}` stands for the arguments that select the instance."""
-_TABLES = (FAILURES.name, HEALTH.name, UPDATES.name)
+_TABLES = (FAILURES.name, HEALTH.name, UPDATES.name, INSTANCE_ALIASES.name)
+_SEVERITIES: dict[FindingType, Severity] = {
+    FindingType.INSTANCE_RESTARTING: "high",
+    FindingType.INSTANCE_DOWN: "high",
+    FindingType.COPY_WITHOUT_ALIAS: "low",
+}
+_OUTAGES = (FindingType.INSTANCE_RESTARTING, FindingType.INSTANCE_DOWN, FindingType.INSTANCE_UNHEALTHY)
 _MAX_NAMED = 10
 """Findings of one type for one project. The rest share one, so that a tenant cannot cause thousands of warnings."""
 
@@ -69,11 +85,9 @@ async def check_instances(context: Context) -> list[Finding]:
 
 
 def _finding(type: FindingType, message: str, subject: str, selector: str, source: str = "") -> Finding:
-    severity: Severity = "high" if type in (FindingType.INSTANCE_RESTARTING, FindingType.INSTANCE_DOWN) else "moderate"
+    severity = _SEVERITIES.get(type, "moderate")
     remedy = (_OUT_OF_MEMORY if OUT_OF_MEMORY in message else "") + _REMEDIES[type].format(selector)
-    return Finding(
-        type, severity, message, remedy, subject, source, is_outage=type != FindingType.INSTANCE_UPDATE_FAILED
-    )
+    return Finding(type, severity, message, remedy, subject, source, is_outage=type in _OUTAGES)
 
 
 def _problems(view: View, id: str, instance: Instance) -> Iterator[tuple[FindingType, str]]:
@@ -91,6 +105,21 @@ def _problems(view: View, id: str, instance: Instance) -> Iterator[tuple[Finding
         )
     if error := update_error(view, id, instance):
         yield FindingType.INSTANCE_UPDATE_FAILED, error
+    yield from _alias_problems(view, id)
+
+
+def _alias_problems(view: View, id: str) -> Iterator[tuple[FindingType, str]]:
+    aliases = view.get(INSTANCE_ALIASES, id) or InstanceAliases()
+    reasons = []
+    for alias in aliases.inactive:
+        owner = dns_names.describe_owner(view, id, alias)
+        cause = f"because the name belongs to {owner}" if owner else "although the name has become free"
+        reasons.append(f'its DNS alias "{alias.name}" is inactive, {cause}')
+    if reasons:
+        yield FindingType.DNS_ALIAS_INACTIVE, "; ".join(reasons)
+    if aliases.withheld:
+        names = ", ".join(alias.name for alias in aliases.withheld)
+        yield FindingType.COPY_WITHOUT_ALIAS, f"it is a copy, so the DNS aliases of its profiles are inactive: {names}"
 
 
 def task(node: Node) -> Task:

@@ -10,15 +10,16 @@ from lxdnode.node.history.edits import describe, name_of
 from lxdnode.node.history.queries import Entry, RecordChange
 from lxdnode.node.records.auth import CREDENTIALS, GROUPS, IDENTITIES, OIDC, PASSWORD
 from lxdnode.node.records.certificates import CERTIFICATES
-from lxdnode.node.records.instances import BACKUPS, INSTANCES, SNAPSHOTS, STATUS
+from lxdnode.node.records.instances import BACKUPS, INSTANCE_ALIASES, INSTANCES, SNAPSHOTS, STATUS
 from lxdnode.node.records.members import MEMBERS
-from lxdnode.node.records.networks import PORT_BACKLOG, PORT_CURSORS, PORT_INDEX
+from lxdnode.node.records.networks import ALIAS_OWNERS, PORT_BACKLOG, PORT_CURSORS, PORT_INDEX
 from lxdnode.node.records.profiles import PROFILES
 from lxdnode.node.records.projects import PROJECTS, project_of_url
 from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.store.tables import CLAIMS, DEFAULT_PROJECT, NAMES, REFS, View
 
-_INDEXES = tuple(f"{table.name}/" for table in (NAMES, REFS, CLAIMS, PORT_BACKLOG, PORT_CURSORS, PORT_INDEX))
+_INDEX_TABLES = (NAMES, REFS, CLAIMS, ALIAS_OWNERS, INSTANCE_ALIASES, PORT_BACKLOG, PORT_CURSORS, PORT_INDEX)
+_INDEXES = tuple(f"{table.name}/" for table in _INDEX_TABLES)
 _REVERT = re.compile(r" \(revert of [0-9.]+\)$")
 _COLLECTIONS = re.compile(
     r"^/1\.0(/cluster/\w+|/auth/[\w-]+|/images/aliases|/[\w-]+)?/?|(?<=/)(snapshots|backups|volumes/custom|forwards)/"

@@ -268,6 +268,8 @@ def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -
     _update_references(tx, id, set(), _references(tx, instance))
     if wanted.is_restored:
         tx.restored.add(id)
+    if wanted.is_restored or not (wanted.is_new or wanted.is_copy):
+        tx.recalled.add(id)
     if wanted.overlay_addresses:
         ports.prefer(tx, id, wanted.overlay_addresses)
     if wanted.is_new:  # A backup or a replica must be restorable anywhere.
@@ -360,6 +362,7 @@ def update(
     if is_foreign:
         volatile_keys = identity.with_inactive_aliases(volatile_keys, local, expanded_devices, old.devices)
     if is_restored:
+        tx.recalled.add(id)
         volatile_keys = volatile.with_own_macs(tx.peek, old.project, old.status.volatile, volatile_keys)
     else:
         validation.check_volatile(volatile_keys, old.status.volatile)

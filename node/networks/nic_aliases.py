@@ -20,7 +20,17 @@ from lxdnode.node.machinery.tasks import Task, Wakeup
 from lxdnode.node.machinery.trio_util import Sliced, run_until
 from lxdnode.node.networks import used_by
 from lxdnode.node.networks.static_leases import NetworkLeases
-from lxdnode.node.records.instances import INSTANCES, ChangedInstances, Devices, Expanded, devices_of, expand
+from lxdnode.node.records.instances import (
+    INSTANCE_ALIASES,
+    INSTANCES,
+    AliasName,
+    ChangedInstances,
+    Devices,
+    Expanded,
+    InstanceAliases,
+    devices_of,
+    expand,
+)
 from lxdnode.node.records.networks import (
     FAN_LEASES,
     NETWORKS,
@@ -28,6 +38,7 @@ from lxdnode.node.records.networks import (
     Network,
     alias_error,
     find_nic_network,
+    find_nic_network_id,
 )
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
@@ -49,6 +60,21 @@ def check(view: View, project: str, devices: Devices, old: Devices | None = None
 def permitted(network: Network | None, project: str, nic: Mapping[str, str]) -> list[str]:
     """Return a NIC's aliases, or none if it has escaped `check`, as when its network was created after its profile."""
     return [] if alias_error(network, project, nic) else dns_aliases.of_nic(nic)
+
+
+def name_of(network_id: str, network: Network, alias: str) -> AliasName:
+    """Return the name that an alias has on a network, however it was written."""
+    return AliasName(network_id, dns_aliases.short_name(alias, dns_aliases.domain_of(network.config)))
+
+
+def active(view: View, instance: Expanded, device: str) -> list[str]:
+    """Return those aliases of a NIC that its instance owns, and that are therefore published."""
+    nic = instance.devices[device]
+    id = find_nic_network_id(view, nic, instance.project) if nic.get(KEY) else None
+    if id is None or (network := view.get(NETWORKS, id)) is None:
+        return []
+    owned = (view.get(INSTANCE_ALIASES, instance.id) or InstanceAliases()).active
+    return [alias for alias in permitted(network, instance.project, nic) if name_of(id, network, alias) in owned]
 
 
 @dataclass
@@ -88,8 +114,7 @@ def addresses_of(nic: AliasedNic, config: Mapping[str, str], leased: list[str]) 
 def _aliased_nics(view: View, instance: Expanded) -> Iterator[AliasedNic]:
     for nic in used_by.nics_of(instance):
         device = instance.devices[nic.device]
-        network = find_nic_network(view, device, instance.project)
-        aliases = permitted(network, instance.project, device)
+        aliases = active(view, instance, nic.device)
         if nic.type == "bridged" and nic.hwaddr and aliases:
             configured = {
                 "ipv4.address": device.get("ipv4.address") or nic.ipv4,
@@ -134,7 +159,7 @@ class BridgeAliases:
 
     def tasks(self, after: trio.Event) -> tuple[Task, ...]:
         """Return the background tasks, which begin when `after` is set."""
-        tables = [FAN_LEASES.name]
+        tables = [FAN_LEASES.name, INSTANCE_ALIASES.name]
         return (
             Task("dns-aliases", self._update, after, tables=tables, pause=lambda: _PAUSE, wakeup=self._wakeup),
             Task("dns-alias-leases", self._watch_leases, after),

@@ -6,7 +6,7 @@ An instance's configuration and its runtime status are separate records. `expand
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Generic, Literal, TypeVar
+from typing import Generic, Literal, NamedTuple, TypeVar
 
 from immutables import Map
 
@@ -262,6 +262,28 @@ class UpdateState(Record, frozen=True):
     rejected: str = ""
 
 
+class AliasName(NamedTuple):
+    """A DNS name in lower case and without the network's domain, with the ID of that network."""
+
+    network: str
+    name: str
+
+
+class InstanceAliases(Record, frozen=True):
+    """Database record of the DNS aliases of an instance that has any, keyed by its ID.
+
+    Attributes:
+        active: The aliases that the instance owns. Only these are published.
+        inactive: The aliases that belonged to another instance when this one was restored.
+        withheld: The aliases in the profiles of a copy, which are its original's.
+    """
+
+    active: list[AliasName] = []
+    inactive: list[AliasName] = []
+    withheld: list[AliasName] = []
+
+
+INSTANCE_ALIASES = Table("instance_aliases", InstanceAliases)
 HEALTH = Table("instance_health", Health)
 FAILURES = Table("instance_failures", Failure)
 UPDATES = Table("instance_updates", UpdateState)
@@ -270,7 +292,7 @@ INSTANCES = Table("containers", Instance, KIND)
 STATUS = Table("status", Status)
 SNAPSHOTS = Table("snapshots", Snapshot)
 BACKUPS = Table("backups", Backup)
-OWN_TABLES = (INSTANCES.name, STATUS.name, SNAPSHOTS.name, BACKUPS.name)
+OWN_TABLES = (INSTANCES.name, STATUS.name, SNAPSHOTS.name, BACKUPS.name, INSTANCE_ALIASES.name)
 """The tables that hold an instance's own records."""
 
 Config = dict[str, str]

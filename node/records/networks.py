@@ -79,7 +79,7 @@ class Port(Record, frozen=True):
         ipv4: The address in canonical form, or "" if the NIC has none. Likewise `ipv6`.
         static: Those of the two addresses that the NIC's configuration sets.
         acls: The NIC's `security.acls` and `security.acls.*` keys.
-        aliases: The NIC's `dns.aliases`, in lower case.
+        aliases: Those of the NIC's `dns.aliases` that its instance owns, in lower case.
     """
 
     network: str = ""
@@ -112,6 +112,12 @@ class PortIndex(Record, frozen=True):
 
     networks: dict[str, str] = {}
     released: list[str] = []
+
+
+class AliasOwners(Record, frozen=True):
+    """Database record of the IDs of the instances that own a DNS alias, grouped by network ID and keyed by the name."""
+
+    instances: list[str] = []
 
 
 class PortCursor(Record, frozen=True):
@@ -211,6 +217,7 @@ class FanLeases(Record, frozen=True):
     by_address: dict[str, FanLease] = {}
 
 
+ALIAS_OWNERS = Table("network_alias_owners", AliasOwners)
 PORTS = Table("network_ports", Port)
 PORT_BACKLOG = Table("network_port_backlog", PortBacklog)
 PORT_CURSORS = Table("network_port_cursors", PortCursor)
@@ -251,11 +258,18 @@ def find_network(view: View, name: str, project: str = DEFAULT_PROJECT) -> Netwo
     return view.get(NETWORKS, id) if id else None
 
 
-def find_nic_network(view: View, nic: Mapping[str, str], project: str) -> Network | None:
-    """Return the managed network that a NIC in a project names, with `network` or as its parent bridge, or None."""
+def find_nic_network_id(view: View, nic: Mapping[str, str], project: str) -> str | None:
+    """Return the ID of the managed network that a NIC in a project names, with `network` or as its parent bridge."""
     if nic.get("network"):
-        return find_network(view, nic["network"], project)
-    return find_bridge(view, nic.get("parent", "")) if nic.get("nictype") == "bridged" else None
+        return find_network_id(view, nic["network"], project)
+    is_on_bridge = nic.get("nictype") == "bridged" and find_bridge(view, nic.get("parent", ""))
+    return find_network_id(view, nic["parent"], DEFAULT_PROJECT) if is_on_bridge else None
+
+
+def find_nic_network(view: View, nic: Mapping[str, str], project: str) -> Network | None:
+    """Return the network of `find_nic_network_id`, or None."""
+    id = find_nic_network_id(view, nic, project)
+    return view.get(NETWORKS, id) if id else None
 
 
 def alias_error(network: Network | None, project: str, nic: Mapping[str, str]) -> str:
@@ -268,7 +282,8 @@ def alias_error(network: Network | None, project: str, nic: Mapping[str, str]) -
     return reason and f'Cannot use "{dns_aliases.KEY}" {reason}'
 
 
-def _alias_obstacle(network: Network | None, project: str, nic: Mapping[str, str]) -> str:
+def dns_obstacle(network: Network | None, nic: Mapping[str, str]) -> str:
+    """Return why the daemon gives a NIC no DNS names on its network, as the end of `alias_error`, or ""."""
     if network is None or network.type not in ("bridge", OVERLAY):
         return "unless the NIC is on a managed bridge or an overlay. Change its network, or unset the key"
     if nic.get("vlan", "") not in ("", "0", "1"):
@@ -276,6 +291,12 @@ def _alias_obstacle(network: Network | None, project: str, nic: Mapping[str, str
     has_server = dnsmasq.is_needed(network.config) or is_fan(network.config)
     if not has_server or NETWORK.value(network.config, "dns.mode") != "managed":
         return f'unless network "{network.name}" has a subnet and dns.mode=managed. Change it, or unset the key'
+    return ""
+
+
+def _alias_obstacle(network: Network | None, project: str, nic: Mapping[str, str]) -> str:
+    if (obstacle := dns_obstacle(network, nic)) or network is None:
+        return obstacle
     for alias in dns_aliases.of_nic(nic) if network.project == DEFAULT_PROJECT else ():
         if not _is_own_name(dns_aliases.short_name(alias, dns_aliases.domain_of(network.config)), project):
             suffix = f"End it with .{project}.internal, or use" if _has_domain(project) else "Use"

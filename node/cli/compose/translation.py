@@ -13,6 +13,7 @@ from ipaddress import ip_address
 from pathlib import PurePosixPath
 
 from lxdnode.drivers.errors import InvalidSetting
+from lxdnode.drivers.network import dns_aliases
 from lxdnode.drivers.oci.reference import Reference
 from lxdnode.node.cli import application_spec, protection
 from lxdnode.node.cli.application_spec import Devices, Port, Tmpfs
@@ -259,6 +260,30 @@ class _Translation:
         """Return whether DNS can have an alias. The networks of `default` take no domains that may be public."""
         return "." not in alias or self._owner.project != "default"
 
+    def _taken_names(self, name: str, key: str) -> dict[str, str]:
+        """Return the instance that has each DNS name on one of the file's networks, except for a service's own names.
+
+        The services of the stack can share an alias, but not the name of an instance.
+        """
+        network = self._network(key)
+        own = self._owner.instance_name(name)
+        peers = (peer for peer, service in self._services.items() if key in _memberships(service))
+        names = {instance.lower(): instance for instance in map(self._owner.instance_name, peers)}
+        aliases: dict[str, str] = {}
+        kept: list[str] = []
+        for other, instance in self._site.instances.items():
+            for nic in (instance.get("expanded_devices") or instance["devices"]).values():
+                if nic.get("type") != "nic" or network not in (nic.get("network"), nic.get("parent")):
+                    continue
+                names[other.lower()] = other
+                if other == own:
+                    kept += dns_aliases.of_nic(nic)
+                elif not self._owner.owns(instance):
+                    aliases |= dict.fromkeys(dns_aliases.of_nic(nic), other)
+        # If both have the alias, the daemon knows its owner, and it reports the other instance.
+        taken = {alias: other for alias, other in aliases.items() if alias not in kept} | names
+        return {alias: other for alias, other in taken.items() if other != own}
+
     def _definition(self, section: str, key: str) -> Json:
         definition = (self._document.get(section) or {}).get(key) or {}
         if definition.get("labels"):
@@ -305,7 +330,15 @@ class _Translation:
 
         for number, key in enumerate(sorted(memberships, key=precedence)):
             nic = {"type": "nic", "name": f"eth{number}", "network": self._network(key)}
-            nics[nic["name"]] = nic | {"dns.aliases": ",".join(filter(self._is_served, self._aliases(name, key)))}
+            served = list(filter(self._is_served, self._aliases(name, key)))
+            taken = self._taken_names(name, key)
+            for alias in (alias for alias in served if alias in taken):
+                self._notes.append(
+                    f'{name}: the name "{alias}" is left out on network "{nic["network"]}", because it belongs to '
+                    f"{taken[alias]}. Other stacks reach this service as {self._owner.instance_name(name)}"
+                )
+            aliases = ",".join(alias for alias in served if alias not in taken)
+            nics[nic["name"]] = nic | ({"dns.aliases": aliases} if aliases else {})
         return nics
 
     def _shared_nic(self, name: str, inherited: Devices) -> Devices:
@@ -334,6 +367,7 @@ class _Translation:
         """Return the text of a service's /etc/hosts, or "" if DNS and the generated file are enough.
 
         A resolver believes the first server that denies a name, so it does not find the names of a second network.
+        And in DNS, a name that another stack has taken leads to that stack.
         """
         service = self._services[name]
         memberships = _memberships(service)
@@ -346,7 +380,12 @@ class _Translation:
             if key in _memberships(other)
         ]
         are_served = all(self._is_served(alias) for peer, key in peers for alias in self._aliases(peer, key))
-        needs_peers = self._has_networks and (len(memberships) > 1 or service.get("dns") or not are_served)
+        needs_peers = self._has_networks and (
+            len(memberships) > 1
+            or service.get("dns")
+            or not are_served
+            or any(self._taken_names(peer, key).keys() & self._aliases(peer, key) for peer, key in peers)
+        )
         if not pairs and not needs_peers:
             return ""
         lines = ["127.0.0.1 localhost", "::1 localhost"]

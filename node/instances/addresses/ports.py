@@ -12,10 +12,20 @@ import msgspec
 
 from lxdnode.drivers.network import acl
 from lxdnode.node.errors import AlreadyExists, Invalid, error_context
+from lxdnode.node.instances.addresses import dns_names
 from lxdnode.node.instances.config import volatile
 from lxdnode.node.networks import acls, bindings, nic_aliases, port_addresses, used_by
 from lxdnode.node.records import stacks
-from lxdnode.node.records.instances import INSTANCES, STATUS, Devices, Expanded, Status, expand, profile_users
+from lxdnode.node.records.instances import (
+    INSTANCE_ALIASES,
+    INSTANCES,
+    STATUS,
+    Devices,
+    Expanded,
+    Status,
+    expand,
+    profile_users,
+)
 from lxdnode.node.records.networks import (
     NETWORKS,
     OVERLAY,
@@ -46,18 +56,21 @@ _IsRequired = Callable[[Expanded, str, Exception], bool]
 
 
 def update_affected(tx: Tx) -> None:
-    """Update the ports that a transaction's writes to instances, profiles and networks affect.
+    """Update the DNS names and the ports that a transaction's writes to instances, profiles and networks affect.
 
     Raises:
         Invalid: A NIC that the transaction adds or changes, or whose subnet it changes, cannot get an address.
-        AlreadyExists: Such a NIC has the static address of another.
+        AlreadyExists: Such a NIC has the static address of another, or an instance has the DNS name of another.
     """
-    tables = (INSTANCES.name, STATUS.name, PROFILES.name, NETWORKS.name)
+    profiles = [id for table, _group, id in tx.written_keys if table == PROFILES.name]
+    indirect = {user for id in profiles for user in _affected_by_profile(tx, id)}
+    dns_names.update_affected(tx, indirect)
+    tables = (INSTANCES.name, INSTANCE_ALIASES.name, STATUS.name, PROFILES.name, NETWORKS.name)
     written = [(table, id) for table, _group, id in tx.written_keys if table in tables]
     if not written or not _has_overlays(tx.preview()):
         return
     direct = {id for table, id in written if table == INSTANCES.name or (table == STATUS.name and _has_new_mac(tx, id))}
-    indirect = {user for table, id in written if table == PROFILES.name for user in _affected_by_profile(tx, id)}
+    direct.update(id for table, id in written if table == INSTANCE_ALIASES.name)
     networks = [id for table, id in written if table == NETWORKS.name]
     indirect.update(user for id in networks for user in _affected_by_network(tx, id))
     is_required = partial(_is_requested, tx, {id for id in networks if _is_edited(tx, id)})
@@ -79,6 +92,7 @@ def update_after_recovery(tx: Tx) -> None:
 
 def require_all(tx: Tx, id: str) -> None:
     """Give each of an instance's NICs on overlays a port, before they are attached. Raises like `update_affected`."""
+    dns_names.retry(tx, id)
     if _has_overlays(tx.peek):
         _update(tx, id, lambda *_: True)
 
@@ -242,7 +256,7 @@ def _port(tx: Tx, instance: Expanded, device: str, network: str, previous: Port 
         project=instance.project,
         member=instance.record.member,
         acls={key: value for key, value in nic.items() if key.startswith(acl.KEY)},
-        aliases=nic_aliases.permitted(tx.get(NETWORKS, network), instance.project, nic),
+        aliases=nic_aliases.active(tx, instance, device),
     )
     hwaddr = nic.get("hwaddr") or _volatile_mac(tx, instance, port, previous)
     return port_addresses.assign(tx, msgspec.structs.replace(port, hwaddr=hwaddr.lower()), nic, previous, released)

@@ -21,7 +21,6 @@ from tests.harness.application_runs import (
     change_state,
     create,
     launch,
-    resolve,
     run_in,
     script,
     wait_for_exit,
@@ -104,14 +103,15 @@ def test_single_program_serves_from_a_read_only_root(server: Daemon, registry: R
 
 @pytest.mark.slow
 def test_aliases_on_a_bridge(server: Daemon, registry: Registry) -> None:
-    for name, aliases in (("one", "my_db,db.default.internal,two"), ("two", "My_DB")):
+    for name, aliases in (("one", "my_db,db.default.internal"), ("two", "My_DB")):
         nic = {"type": "nic", "network": "lxdbr0", "dns.aliases": aliases}
-        launch(server, registry, name, config=script(IDLE), devices={"eth0": nic})
+        launch(server, registry, name, config=script(IDLE) | {"stack.name": "pair"}, devices={"eth0": nic})
     one = set(addresses(server, "one"))
     two = set(addresses(server, "two"))
     for name, expected in {"my_db": one | two, "my_db.lxd": one | two, "db.default.internal": one}.items():
         wait_for_name(server, "two", name, expected)
-    assert not resolve(server, "two", "two") & one
+    with pytest.raises(ApiError, match='belongs to instance "two"'):
+        server.patch("/1.0/instances/one", {"devices": {"eth0": nic | {"dns.aliases": "two"}}})
     server.lxc("config", "device", "set", "one", "eth0", "dns.aliases=other")
     wait_for_name(server, "two", "other", one)
     wait_for_name(server, "two", "my_db", two)

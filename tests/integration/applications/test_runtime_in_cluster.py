@@ -96,13 +96,13 @@ def test_launch_protects_and_aliases_follow_their_nic(cluster: Cluster, cluster_
 
     own = set(addresses(api, "named"))
     api.lxc("config", "device", "set", "named", "eth0", "dns.aliases=my_db,db.default.internal")
-    api.lxc("config", "device", "set", "asker", "eth0", "dns.aliases=my_db")
-    wait_for_name(api, "asker", "my_db", own | set(addresses(api, "asker")))
+    wait_for_name(api, "asker", "my_db", own)
     api.lxc("stop", "--force", "named")
     api.lxc("move", "named", "renamed")
     api.lxc("move", "renamed", "--target=m1")
     wait_for_name(api, "asker", "db.default.internal", own)
     api.lxc("delete", "renamed")
+    api.lxc("config", "device", "set", "asker", "eth0", "dns.aliases=my_db")
     wait_for_name(api, "asker", "my_db", set(addresses(api, "asker")))
     api.lxc("delete", "--force", "asker")
 

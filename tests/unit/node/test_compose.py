@@ -211,7 +211,7 @@ def test_read_only_files_tie_nothing_together() -> None:
 
 def test_volume_paths_of_the_image_get_volumes_unless_they_are_mounted() -> None:
     config = {"image.oci.config": json.dumps({"Volumes": {"/data/": {}, "/data/sub": {}, "/www/cache": {}}})}
-    site = replace(SITE, instances={"shop-web": {"config": config}})
+    site = replace(SITE, instances={"shop-web": {"config": config, "devices": {}}})
     assert sorted(disks(stack_of({"web": {"volumes": ["v:/www"]}}, site))) == ["/data", "/www"]
 
 
@@ -269,6 +269,29 @@ def test_hosts_file_has_the_names_that_dns_lacks(web: Json, db: Json, line: str)
     lines = [line for name in stack.services[1].volumes for line in stack.volumes[name].text.splitlines()]
     assert line in lines if line else not lines
     assert stack.services[0].devices["eth0"]["dns.aliases"] == "db"
+
+
+def test_name_that_is_taken_on_a_shared_network_is_left_out() -> None:
+    top = {"networks": {"proxy": {"external": True}}}
+    services = {name: {"networks": {"proxy": {"aliases": ["pool"]}}} for name in ("db", "web", "gateway")}
+    nic = {"type": "nic", "network": "proxy"}
+    others: Json = {
+        "blog-db": {"name": "blog-db", "config": {}, "devices": {"eth0": nic | {"dns.aliases": "db"}}},
+        "gateway": {"name": "gateway", "config": {}, "devices": {"eth0": nic}},
+        "web": {"name": "web", "config": {}, "devices": {"eth0": nic | {"network": "lxdbr0"}}},
+    }
+    site = replace(SITE, networks={"proxy": {"type": "overlay", "config": {}}}, instances=others)
+    site = replace(site, addresses={("proxy", "shop-db"): ["10.0.0.2"]})
+    stack = stack_of(services, site, top)
+    aliases = {service.name: service.devices["eth0"]["dns.aliases"] for service in stack.services}
+    assert aliases == {"db": "pool", "gateway": "pool", "web": "web,pool"}
+    assert stack.notes[0] == (
+        'db: the name "db" is left out on network "proxy", because it belongs to blog-db. '
+        "Other stacks reach this service as shop-db"
+    )
+    assert "10.0.0.2 shop-db db pool" in stack.volumes[stack.services[2].volumes[0]].text.splitlines()
+    later = replace(site, instances={**others, **brought_up(stack, site).instances})
+    assert stack_of(services, later, top) == stack
 
 
 def test_restricted_project_gets_only_keys_that_it_permits() -> None:

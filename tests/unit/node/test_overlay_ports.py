@@ -146,6 +146,7 @@ def test_subnet_change_renumbers_only_what_it_must(db: Database) -> None:
 
 def test_large_profile_change_is_completed_and_does_not_slow_allocation(db: Database) -> None:
     def reads() -> int:
+        db.prepare_creation("new")  # The indexes in memory catch up.
         counter = count()
         db.prepare_creation("new", lambda: next(counter))
         return next(counter)
