@@ -404,6 +404,61 @@ def test_failover_blocklists_the_old_host_and_keeps_synced_writes(pool: CephClus
     pool.one.delete(f"{POOLS}/shared/volumes/custom/data")
 
 
+def test_stack_with_a_common_volume_moves_and_fails_over_as_a_whole(pool: CephCluster) -> None:
+    api = pool.members[3]
+    names = ("c1", "c2")
+
+    def runs_on() -> str:
+        """Return the member on which both containers run, once they do and can read the common volume."""
+        [(location, status)] = {(found["location"], found["status"]) for found in api.get("/1.0/instances?recursion=1")}
+        assert status == "Running"
+        for name in names:
+            assert api.lxc("exec", name, "--", "cat", "/data/note", timeout=300).stdout == b"kept"
+        return str(location)
+
+    failover.wait_for_voters(pool.members)
+    api.post(f"{POOLS}/shared/volumes/custom", {"name": "data", "config": {"size": "64MiB"}})
+    devices = {
+        "root": {"type": "disk", "path": "/", "pool": "shared"},
+        "data": {"type": "disk", "pool": "shared", "source": "data", "path": "/data"},
+    }
+    config = {"stack.name": "shop", "cluster.failover": "true", "boot.host_shutdown_timeout": "1"}
+    for name, query in zip(names, ("?target=m2", ""), strict=True):
+        source = {"type": "image", "fingerprint": pool.fingerprint}
+        api.post(f"/1.0/instances{query}", {"name": name, "source": source, "config": config, "devices": devices})
+        api.put(f"/1.0/instances/{name}/state", {"action": "start"})
+    api.post(f"{C1}/exec", {"command": ["sh", "-c", "echo -n kept > /data/note; sync"]})
+    assert runs_on() == "m2"
+    api.call("POST", f"{C1}?target=m1", {"migration": True, "live": False, "with_group": True}, timeout=600)
+    assert runs_on() == "m1"
+
+    failover.set_threshold(api, 20)
+    for name in names:
+        failover.wait_protected(api, name)
+    failover.power_off(pool.one)
+    within(300, "the stack runs on another member", lambda: runs_on() != "m1")
+    failover.set_threshold(api, failover.PATIENT)
+    pool.one.start().wait_ready()
+    failover.wait_for_voters(pool.members)
+    failover.set_threshold(api, 0)
+
+    # Without failover, an administrator takes the stack from its dead member.
+    api.call("POST", f"{C1}?target=m1", {"migration": True, "live": False, "with_group": True}, timeout=600)
+    api.lxc("stop", "--force", *names, timeout=300)
+    pool.members.switch.cut(1)
+    failover.power_off(pool.one)
+    try:
+        within(90, "the refusal", lambda: b"whole stack" in api.lxc("move", "c1", "--target=m2", check=False).stderr)
+        within(180, "Ceph times out the lost host", lambda: api.command("move", "shop", "--target=m2"))
+    finally:
+        pool.members.switch.heal(1)
+    api.lxc("start", *names, timeout=300)
+    assert runs_on() == "m2"
+    pool.one.start().wait_ready()
+    api.lxc("delete", "--force", *names, timeout=300)
+    api.delete(f"{POOLS}/shared/volumes/custom/data")
+
+
 def test_former_owner_releases_the_custom_volume_that_it_mounts_after_a_power_cut(pool: CephCluster) -> None:
     """The old host boots first, and its database does not have the failover."""
     others = pool.members.members[1:]
