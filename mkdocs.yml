@@ -33,6 +33,7 @@ nav:
       - instance-configuration.md
       - application-containers.md
       - compose.md
+      - stacks.md
       - virtual-machines.md
       - cloud-init.md
       - docker-in-a-container.md
