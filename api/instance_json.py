@@ -10,7 +10,7 @@ from lxdnode.api import config_secrets
 from lxdnode.api.types.backups import Backup, LegacyBackup
 from lxdnode.api.types.instances import Instance, Snapshot
 from lxdnode.node.auth.grants import Grants
-from lxdnode.node.instances import snapshot_db
+from lxdnode.node.instances import endpoints, snapshot_db
 from lxdnode.node.instances.failures import failure_of
 from lxdnode.node.machinery.timeutil import ZERO_TIME, to_datetime
 from lxdnode.node.members.db import name_of
@@ -102,7 +102,7 @@ def _key(view: View, id: str, instance: InstanceRecord, live_state: LiveState) -
     member = view.revision(MEMBERS, str(instance.member))
     own = (view.revision(INSTANCES, id), view.revision(STATUS, id), view.revision(FAILURES, id), member)
     live = (instance.member in live_state.members, live_state.states.get(id), live_state.stored.get(id))
-    return (*own, *live, *profiles)
+    return (*own, *live, *profiles, endpoints.dependencies(view, id))
 
 
 def render_instance(view: View, instance: Expanded, live_state: LiveState, grants: Grants) -> Instance:
@@ -129,6 +129,7 @@ def render_instance(view: View, instance: Expanded, live_state: LiveState, grant
         project=record.project,
         failure=failure_of(view, instance) or msgspec.UNSET,
         stack=stacks.name_of(record) or msgspec.UNSET,
+        endpoints=endpoints.of_instance(view, instance) or msgspec.UNSET,
     )
     is_complete = config_secrets.may_read(grants, record.project, instance.id)
     return rendered if is_complete else config_secrets.hide_in(rendered)

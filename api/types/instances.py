@@ -8,6 +8,7 @@ import msgspec
 from lxdnode.api.types.bounds import Name, ProfileNames
 from lxdnode.node.failover.status import FailoverStatus
 from lxdnode.node.instances.driver.handle import HealthState
+from lxdnode.node.instances.endpoints import Endpoint
 from lxdnode.node.instances.failures import FailureState
 
 Devices = dict[str, dict[str, str]]
@@ -180,7 +181,8 @@ class Instance(msgspec.Struct):
     """An instance. `location` is the name of the cluster member that it is on.
 
     `failure` is present after it has crashed or not started, and while it is restarting. As in Incus, `status` is then
-    `Stopped` or `Running`. `stack` is present if the instance belongs to a stack.
+    `Stopped` or `Running`. `stack` is present if the instance belongs to a stack, and `endpoints` if clients outside
+    of the cluster can reach it.
     """
 
     architecture: str
@@ -202,6 +204,7 @@ class Instance(msgspec.Struct):
     type: str = "container"
     failure: FailureState | msgspec.UnsetType = msgspec.UNSET
     stack: str | msgspec.UnsetType = msgspec.UNSET
+    endpoints: list[Endpoint] | msgspec.UnsetType = msgspec.UNSET
 
 
 class SnapshotsPost(msgspec.Struct):

@@ -11,9 +11,18 @@ from lxdnode.node.cli.addresses import ADDRESSES
 from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import confirm, escape_unprintable, format_option, format_time, progress, show, yes_option
+from lxdnode.node.cli.output import (
+    confirm,
+    endpoint_cells,
+    escape_unprintable,
+    format_option,
+    format_time,
+    progress,
+    show,
+    yes_option,
+)
 
-_COLUMNS = ("project", "name", "location", "status", "standby", "replica_age", "group", "message")
+_COLUMNS = ("project", "name", "location", "status", "standby", "replica_age", "address", "group", "message")
 _DIVERGED = "/1.0/diverged-data"
 
 
@@ -34,7 +43,8 @@ def list_instances(directory: str | None, style: str) -> None:
     Below the table are the addresses that would not follow their instance to another member, and diverged data.
     """
     rows = Client(state_directory(directory)).request("GET", "/1.0/cluster/failover")
-    show(_without_stacks_in_groups(rows) if style == "table" else rows, _COLUMNS, style)
+    cells = [row | endpoint_cells(row) for row in rows] if style in ("table", "csv") else rows
+    show(_without_stacks_in_groups(cells) if style == "table" else cells, _COLUMNS, style)
     bound = [f"{row['project']}/{row['name']}: {phrase}" for row in rows for phrase in row.get("bound_addresses", ())]
     if bound and style == "table":
         click.echo("These addresses would not follow their instance. Those on an overlay network do:")

@@ -70,6 +70,15 @@ def _with_stacks_together(rows: Sequence[dict[str, Any]]) -> list[dict[str, Any]
     return [row for group in groups.values() for row in group]
 
 
+def endpoint_cells(row: dict[str, Any]) -> dict[str, Any]:
+    """Return the cells `address` and `survives_failover` for an object of the API that may have `endpoints`."""
+    endpoints = row.get("endpoints") or []
+    # A port on 127.0.0.1 is for the host itself, so its loss concerns no outside client.
+    survives = {endpoint["survives_failover"] for endpoint in endpoints if endpoint["type"] != "local"}
+    verdict = "PARTLY" if len(survives) > 1 else next(iter(survives), None)
+    return {"address": ", ".join(endpoint["description"] for endpoint in endpoints), "survives_failover": verdict}
+
+
 def show_object(value: object, style: str) -> None:
     """Print a value of the API as one document of `json` or `yaml`."""
     if style == "json":

@@ -17,10 +17,15 @@ from lxdnode.node.diagnostics.findings import IMPACTS, Finding, Impact, Report, 
 from lxdnode.node.diagnostics.warnings import Warnings
 from lxdnode.node.errors import NodeError
 from lxdnode.node.failover import status as failover_status
+from lxdnode.node.instances import endpoints, failover_policy
+from lxdnode.node.instances.endpoints import Endpoint
 from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members import db as member_db
+from lxdnode.node.records import stacks
+from lxdnode.node.records.instances import INSTANCES, expand
 from lxdnode.node.records.notifications import SEVERITIES
 from lxdnode.node.state import Node
+from lxdnode.node.store.tables import View
 
 REPORT_PATH = "/internal/doctor?quick=true"
 CHECK_PATIENCE = 0.7
@@ -48,6 +53,16 @@ class Protection(msgspec.Struct):
     message: str
 
 
+class ReachedInstance(msgspec.Struct):
+    """An instance that should be running, and where clients outside of the cluster reach it. `stack` may be ""."""
+
+    name: str
+    project: str
+    stack: str
+    location: str
+    endpoints: list[Endpoint]
+
+
 class ClusterStatus(msgspec.Struct):
     """What is wrong in the cluster.
 
@@ -55,11 +70,13 @@ class ClusterStatus(msgspec.Struct):
         findings: The worst first. One that several members report is listed once.
         unchecked: For each member that could not be checked completely, a sentence that says so.
         protection: The state of `Quorum`, `Failover` and `Backups`.
+        services: The instances that have endpoints, with those of a stack together. It is null if that takes too long.
     """
 
     findings: list[ClusterFinding]
     unchecked: dict[str, str]
     protection: dict[str, Protection]
+    services: list[ReachedInstance] | None = None
 
 
 async def cluster_status(warnings: Warnings) -> ClusterStatus:
@@ -67,6 +84,7 @@ async def cluster_status(warnings: Warnings) -> ClusterStatus:
     node = warnings.daemon.node
     view = node.store.view()
     reports: dict[int, Report] = {}
+    services = None
     unknown = Protection("Unknown", "Counting takes too long.")
     protection = {"Quorum": _quorum(node), "Failover": unknown, "Backups": unknown}
 
@@ -79,8 +97,10 @@ async def cluster_status(warnings: Warnings) -> ClusterStatus:
             reports[member] = msgspec.convert(response.metadata(), Report)
 
     async def count() -> None:
+        nonlocal services
         protection["Failover"] = await _failover(node)
         protection["Backups"] = await _backups(warnings.daemon)
+        services = await _services(view)
 
     members = {member.number: member.name for member in member_db.members(view)}
     # Only a leader tells the others who is alive.
@@ -101,7 +121,7 @@ async def cluster_status(warnings: Warnings) -> ClusterStatus:
             unchecked[name] = f'These checks have no result yet: {pending}. Run "lxd-node doctor --target {name}"'
     if not member_db.is_clustered(view):
         findings = [msgspec.structs.replace(finding, members=[]) for finding in findings]
-    return ClusterStatus(findings, unchecked, protection)
+    return ClusterStatus(findings, unchecked, protection, services)
 
 
 def merge(reports: Mapping[str, Report]) -> list[ClusterFinding]:
@@ -115,6 +135,16 @@ def merge(reports: Mapping[str, Report]) -> list[ClusterFinding]:
             if not finding.cluster_wide:
                 known.members.append(member)
     return sorted(merged.values(), key=lambda one: (IMPACTS.index(one.impact), -SEVERITIES.index(one.severity)))
+
+
+async def _services(view: View) -> list[ReachedInstance]:
+    services = []
+    async for id, record in Sliced(view.all(INSTANCES)):
+        instance = expand(view, id)
+        if failover_policy.should_run(instance) and (found := endpoints.of_instance(view, instance)):
+            location = member_db.name_of(view, record.member) if member_db.is_clustered(view) else ""
+            services.append(ReachedInstance(record.name, record.project, stacks.name_of(record), location, found))
+    return sorted(services, key=lambda service: (service.project, service.stack or service.name, service.name))
 
 
 def _quorum(node: Node) -> Protection:

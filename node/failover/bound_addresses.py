@@ -11,7 +11,7 @@ from lxdnode.node.networks.external.status import Candidates
 from lxdnode.node.networks.forwards import canonical
 from lxdnode.node.records.external_addresses import Service, services
 from lxdnode.node.records.instances import Expanded
-from lxdnode.node.records.networks import FORWARDS, NETWORKS, Network, find_network_id, ports_of
+from lxdnode.node.records.networks import FORWARDS, NETWORKS, find_network_id, has_own_subnet, ports_of
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 
 
@@ -47,7 +47,7 @@ def _of_nic(view: View, instance: Expanded, name: str, nic: Mapping[str, str]) -
     addresses = " and ".join(static.values()) or "the address"
     if nic.get("nictype") == "p2p" or (nic.get("nictype") == "routed" and not nic.get("parent")):
         yield f"{addresses} of {name}, which is routed to {name_of(view, instance.record.member)}"
-    if network is None or network.type != "bridge" or not _has_own_subnet(network):
+    if network is None or network.type != "bridge" or not has_own_subnet(network):
         return
     yield f"{addresses} of {name} on the {'fan' if is_fan(network.config) else 'bridge'} {network.name}"
     for _key, forward in view.all(FORWARDS, id):
@@ -57,7 +57,3 @@ def _of_nic(view: View, instance: Expanded, name: str, nic: Mapping[str, str]) -
             yield phrase
         elif own is None and (forward.member == instance.record.member or is_fan(network.config)):
             yield f"{phrase}, if it leads to the dynamic address of {name}"  # Only that member knows its DHCP leases.
-
-
-def _has_own_subnet(bridge: Network) -> bool:
-    return is_fan(bridge.config) or any(is_set(bridge.config, f"ipv{version}.address") for version in (4, 6))

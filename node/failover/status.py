@@ -10,7 +10,8 @@ from lxdnode.drivers.config import is_false
 from lxdnode.node.failover import db, freshness, full_pools, replica_db
 from lxdnode.node.failover.copies import DataCopy, diverged_data_of, startable
 from lxdnode.node.failover.replica_db import GroupReplica
-from lxdnode.node.instances import failover_policy, failures, groups
+from lxdnode.node.instances import endpoints, failover_policy, failures, groups
+from lxdnode.node.instances.endpoints import Endpoint
 from lxdnode.node.machinery.timeutil import to_datetime
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.members import Members
@@ -66,6 +67,7 @@ class FailoverStatus(msgspec.Struct):
             `Restarting` or `Unhealthy`.
         message: Why it is not `Protected`, or that slow transfers lengthen its interval.
         stack: The stack that it belongs to, or "".
+        endpoints: Where clients outside of the cluster reach it.
         group: The other instances that fail over with it: its stack, and those that share local volumes.
         standby: The member that has or receives the replica. It is "" on shared storage.
         unencrypted_pool: A pool that is encrypted on the instance's member, but not on the standby, or "".
@@ -88,6 +90,7 @@ class FailoverStatus(msgspec.Struct):
     status: str = "Protected"
     message: str = ""
     stack: str = ""
+    endpoints: list[Endpoint] = []
     group: list[str] = []
     standby: str = ""
     unencrypted_pool: str = ""
@@ -124,6 +127,7 @@ def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatu
     status = FailoverStatus(
         instance.name, instance.project, name_of(view, owner), stack=stacks.name_of(instance.record)
     )
+    status.endpoints = endpoints.of_instance(view, instance)
     group = groups.of(view, instance)
     status.group = sorted(one.name for one in group if one is not instance)
     complete = [found for found in replica_db.group_replicas(view, group) if found.is_usable]

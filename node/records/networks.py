@@ -11,7 +11,7 @@ from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.network import dns_aliases, dnsmasq, forwards
 from lxdnode.drivers.network.acl import Rule
 from lxdnode.drivers.network.fan import is_fan
-from lxdnode.drivers.network.keys import ANY_TYPE, NETWORK
+from lxdnode.drivers.network.keys import ANY_TYPE, NETWORK, is_set
 from lxdnode.node.errors import Invalid
 from lxdnode.node.records.per_member import ClusterResource, ErrorMessages, ResourceType
 from lxdnode.node.records.projects import NETWORKS_FEATURE, effective_project
@@ -270,6 +270,11 @@ def find_nic_network(view: View, nic: Mapping[str, str], project: str) -> Networ
     """Return the network of `find_nic_network_id`, or None."""
     id = find_nic_network_id(view, nic, project)
     return view.get(NETWORKS, id) if id else None
+
+
+def has_own_subnet(bridge: Network) -> bool:
+    """Return whether a managed bridge has a subnet on each member, instead of merely extending an outside network."""
+    return is_fan(bridge.config) or any(is_set(bridge.config, f"ipv{version}.address") for version in (4, 6))
 
 
 def alias_error(network: Network | None, project: str, nic: Mapping[str, str]) -> str:

@@ -1,12 +1,20 @@
 /** Figures that follow from the state of an instance, and from its history. */
 
-import type { InstanceState, UsageHistory, UsageSample } from "./api/types";
+import type { Instance, InstanceState, UsageHistory, UsageSample } from "./api/types";
 
 const nicsOf = (state?: InstanceState) =>
   Object.entries(state?.network ?? {}).flatMap(([name, nic]) => (name === "lo" ? [] : [nic]));
 
 export const addressesOf = (state?: InstanceState) =>
   nicsOf(state).flatMap((nic) => nic.addresses.filter(({ scope }) => scope === "global").map(({ address }) => address));
+
+/** Return an instance's endpoints with their texts. Only its state has the addresses that it has got by DHCP. */
+export const endpointsOf = ({ endpoints }: Pick<Instance, "endpoints">, state?: InstanceState) =>
+  (endpoints ?? []).map((endpoint) => {
+    const nic = endpoint.address ? undefined : state?.network?.[endpoint.interface];
+    const leased = nic?.addresses.filter(({ scope }) => scope === "global").map(({ address }) => address);
+    return { ...endpoint, text: leased?.join(", ") || endpoint.description };
+  });
 
 /** Return the average usage between two states. */
 export function usageBetween(old: InstanceState, now: InstanceState, seconds: number): Omit<UsageSample, "time"> {

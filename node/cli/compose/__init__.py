@@ -26,7 +26,7 @@ from lxdnode.node.cli.compose.translation import translate
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.logs import read_output
 from lxdnode.node.cli.oci_images import image_source
-from lxdnode.node.cli.output import confirm, escape_unprintable, format_option, show, yes_option
+from lxdnode.node.cli.output import confirm, endpoint_cells, escape_unprintable, format_option, show, yes_option
 
 
 @dataclass(frozen=True)
@@ -186,10 +186,11 @@ def _external_volumes(target: _Target) -> list[str]:
 @format_option
 @_with_target
 def ps(target: _Target, style: str) -> None:
-    """List the stack's services, with their instances, health and published ports."""
+    """List the stack's services, with their instances, their health, and where outside clients reach them."""
     site = target.project.observe()
     rows = [_row(site, instance) for instance in target.instances(site)]
-    show(rows, ("service", "instance", "status", "health", "location", "ports"), style)
+    in_cluster = ("location", "survives_failover") if site.member else ()
+    show(rows, ("service", "instance", "status", "health", *in_cluster, "ports"), style)
 
 
 def _row(site: Site, instance: Json) -> Json:
@@ -200,22 +201,14 @@ def _row(site: Site, instance: Json) -> Json:
         status = "Restarting"
     elif status == "Stopped" and "exit_status" in state:
         status = f"Exited ({state['exit_status']})"
-    ports = [
-        f"{device['listen']}->{device['connect'].rpartition(':')[2]}"
-        for device in instance["devices"].values()
-        if device["type"] == "proxy"
-    ]
-    for forward in site.forwards:
-        address = f"[{forward['listen_address']}]" if ":" in forward["listen_address"] else forward["listen_address"]
-        own = (port for port in forward["ports"] if port["description"] == service)
-        ports += [f"{port['protocol']}:{address}:{port['listen_port']}->{port['target_port']}" for port in own]
     return {
         "service": service,
         "instance": instance["name"],
         "status": status,
         "health": state.get("health", {}).get("status", ""),
         "location": site.member and instance["location"],
-        "ports": ports,
+        "survives_failover": endpoint_cells(instance)["survives_failover"],
+        "ports": [endpoint["description"] for endpoint in instance.get("endpoints", ())],
     }
 
 

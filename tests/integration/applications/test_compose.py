@@ -65,7 +65,7 @@ def test_protected_stack_serves_its_address_after_a_failover(
     api.command("failover", "force", scope, "safe-web", "--yes")
     within(30, "the address answers again", lambda: fetch(neighbor.host, address) == "written")
     (row,) = json.loads(compose(api, path, "ps", scope, "--format=json"))
-    assert row["location"] != before and row["ports"] == [f"tcp:{address}:80->80"]
+    assert row["location"] != before and row["ports"] == [f"{address}:80->80/tcp"]
     assert "Nothing to change" in compose(api, path, "up", scope)
     compose(api, path, "down", scope, "--volumes")
     assert "Nothing to change" in compose(api, path, "down", scope, "--volumes")

@@ -35,6 +35,7 @@ import { useNames, useScope } from "../context";
 import * as format from "../format";
 import { memberAddresses, remainingRedundancy } from "../provision";
 import { DivergedData, describeCopy } from "./DivergedData";
+import { BY_STACK } from "./Instances";
 import { Maintenance } from "./evacuation";
 import { ExternalAddresses } from "./listeners";
 import "./provisioning.css";
@@ -388,9 +389,7 @@ function ForceFailover({ status }: { status: FailoverStatus }) {
       }
     >
       <p>It starts on another member as soon as it has certainly stopped on {location}.</p>
-      {status.group.length > 0 && (
-        <p>It fails over together with {status.group.join(", ")}, so all of them stop.</p>
-      )}
+      {status.group.length > 0 && <p>It fails over together with {status.group.join(", ")}, so all of them stop.</p>}
       {status.standby && (
         <p>
           Replica: <ReplicaAge status={status} withStandby />
@@ -429,6 +428,7 @@ function Failover() {
           <Table
             label="protected instances"
             rows={statuses}
+            group={statuses.some((row) => row.stack) ? BY_STACK : undefined}
             id={(row) => `${row.project}/${row.name}`}
             empty={<Empty title="No instance is protected">Press Protect on Home or on an instance's page.</Empty>}
             columns={[

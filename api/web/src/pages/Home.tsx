@@ -20,7 +20,7 @@ import { keyOf, summaryOf } from "../findings";
 import * as format from "../format";
 import { backupOf, idOf, mayHaveCheck, wantsFailover } from "../overview";
 import { Checklist } from "./Checklist";
-import { isActive, statusOf } from "./Instances";
+import { Endpoints, isActive, statusOf } from "./Instances";
 import { Problem } from "./Problem";
 import { CHECK_SECONDS } from "./Risks";
 import { Protect } from "./protection";
@@ -168,12 +168,15 @@ function AllInstances({ instances }: { instances: Instance[] }) {
         columns={[
           {
             title: "Name",
-            text: (row) => row.name,
+            // Sorting by this keeps the instances of a stack together.
+            text: (row) => (row.stack ? `${row.stack} ${row.name}` : row.name),
             render: (row) => (
               <>
                 <Link to={query(path`/instances/${row.name}`, { project: row.project })}>{row.name}</Link>
                 <small className="subtitle">
-                  {[hasProjects && row.project, row.description].filter(Boolean).join(" · ")}
+                  {[hasProjects && row.project, row.stack && `Stack ${row.stack}`, row.description]
+                    .filter(Boolean)
+                    .join(" · ")}
                 </small>
               </>
             ),
@@ -188,6 +191,7 @@ function AllInstances({ instances }: { instances: Instance[] }) {
               </div>
             ),
           },
+          { title: "Reached at", render: (row) => <Endpoints instance={row} limit={2} />, minor: true },
           ...(isClustered ? [failoverColumn] : []),
           backupColumn,
         ]}

@@ -16,7 +16,7 @@ import { addressesOf } from "../usage";
 import { ReplicaAge, lastFailover } from "./Cluster";
 import { describeCopy } from "./DivergedData";
 import { HistoryList } from "./History";
-import { PowerActions, isActive, isVm, statusOf, typeLabel } from "./Instances";
+import { Endpoints, PowerActions, isActive, isVm, statusOf, typeLabel } from "./Instances";
 import { LatestProgress } from "./Operations";
 import { Snapshots } from "./Snapshots";
 import { BackupsOf } from "./backups";
@@ -134,6 +134,8 @@ function Overview({ instance }: Pick<Props, "instance">) {
           ["Health", state?.health && <Health health={state.health} />],
           ["Last update", state?.update_error],
           ["Member", isClustered && instance.location],
+          ["Stack", instance.stack],
+          ["Reached at", instance.endpoints && <Endpoints instance={instance} state={state} />],
           ["Addresses", addressesOf(state).join(", ")],
           ["Image", instance.config["image.description"]],
           ["Architecture", instance.architecture],

@@ -10,12 +10,17 @@ import { Badge, Check, Empty, Load, Page } from "../components/basics";
 import { useScope } from "../context";
 import * as format from "../format";
 import { isTrue } from "../rights";
-import { addressesOf, usageBetween } from "../usage";
+import { addressesOf, endpointsOf, usageBetween } from "../usage";
 
 /** Browsers open six connections to a server, and each waiting request holds one. The page needs the others. */
 const CONCURRENCY = 4;
 const SHUTDOWN_SECONDS = 60;
 const MAX_ADDRESSES = 4;
+/** Puts the rows of each stack below a heading. */
+export const BY_STACK = {
+  name: (row: { stack?: string }) => row.stack ?? "",
+  heading: (name: string) => (name ? `Stack ${name}` : "In no stack"),
+};
 
 export const isActive = (instance: Instance) => ["Running", "Ready", "Frozen"].includes(instance.status);
 const isRestarting = (instance: Instance) => instance.status !== "Error" && !!instance.failure?.is_restarting;
@@ -106,6 +111,24 @@ export function PowerActions({ instances, onDeleted }: { instances: Instance[]; 
   );
 }
 
+/** Where outside clients reach an instance. Without any such place, its internal addresses are shown as that. */
+export function Endpoints({ instance, state, limit }: { instance: Instance; state?: InstanceState; limit?: number }) {
+  const { isClustered } = useScope();
+  const endpoints = endpointsOf(instance, state);
+  const internal = addressesOf(state).slice(0, limit);
+  if (!endpoints.length)
+    return internal.length > 0 && <small className="subtitle">Only internal: {internal.join(", ")}</small>;
+  return endpoints.slice(0, limit).map(({ text, type, survives_failover }) => (
+    <div key={text}>
+      {text}
+      {type === "local" && <small className="subtitle">Only from its own host</small>}
+      {type !== "local" && isClustered && (
+        <small className="subtitle">{survives_failover ? "Survives a failover" : "Lost if its member fails"}</small>
+      )}
+    </div>
+  ));
+}
+
 /** Return the columns for what causes no events. It is sampled while instances run, and less often if many do. */
 function useStateColumns(running: number): Column<Instance>[] {
   const { api } = useScope();
@@ -133,12 +156,10 @@ function useStateColumns(running: number): Column<Instance>[] {
   const healthOf = (row: Instance) => stateOf(row)?.health?.status ?? "";
   return [
     {
-      title: "Addresses",
-      text: (row) => addressesOf(stateOf(row)).join(" "),
-      render: (row) =>
-        addressesOf(stateOf(row))
-          .slice(0, MAX_ADDRESSES)
-          .map((address, index) => <div key={index}>{address}</div>),
+      title: "Reached at",
+      text: (row) =>
+        [...endpointsOf(row, stateOf(row)).map(({ text }) => text), ...addressesOf(stateOf(row))].join(" "),
+      render: (row) => <Endpoints instance={row} state={stateOf(row)} limit={MAX_ADDRESSES} />,
       minor: true,
     },
     figure("CPU", cpuOf, format.percent),
@@ -166,7 +187,8 @@ export function Instances() {
             rows={instances}
             id={(row) => row.name}
             searchable
-            keywords={(row) => [row.description, row.config["image.description"], ...row.profiles].join(" ")}
+            keywords={(row) => [row.description, row.config["image.description"], row.stack, ...row.profiles].join(" ")}
+            group={instances.some((row) => row.stack) ? BY_STACK : undefined}
             bulk={instances.some(hasActions) ? (rows) => <PowerActions instances={rows} /> : undefined}
             empty={<Empty title="No instances yet">{launch && "Launch the first one from an image."}</Empty>}
             columns={[
