@@ -1,12 +1,13 @@
 """The `lxd-node project` commands, for what the `lxc` of LXD 5.0 cannot do."""
 
+from contextlib import ExitStack
 from urllib.parse import quote, urlencode
 
 import click
 
 from lxdnode.drivers.config import is_false, is_true
 from lxdnode.node.cli.arguments import parse_settings
-from lxdnode.node.cli.client import ApiError, Client, state_directory
+from lxdnode.node.cli.client import Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 
 _OWN_NETWORK = "overlay0"
@@ -45,12 +46,21 @@ def create(directory: str | None, config: tuple[str, ...], pool: str | None, net
         raise click.UsageError("The default profile has no root disk. Name a storage pool with --storage")
     if not network:
         raise click.UsageError("The default profile has no NIC on a managed network. Name one with --network")
-    client.request("POST", "/1.0/projects", {"name": name, "config": keys, "storage": pool, "network": network})
+    # A restricted project refuses a NIC whose network does not exist, and its own network cannot exist before it.
+    body = {"name": name, "config": keys, "storage": pool, "network": "" if has_networks else network}
+    client.request("POST", "/1.0/projects", body)
     if has_networks:
-        try:
-            body = {"name": network, "type": "overlay"}
-            client.request("POST", f"/1.0/networks?{urlencode({'project': name})}", body)
-        except ApiError:
-            client.request("DELETE", f"/1.0/projects/{quote(name, safe='')}")
-            raise
+        _add_overlay(client, name, network)
     click.echo(f"Created project {name}, with root disks in {pool} and NICs on {network}")
+
+
+def _add_overlay(client: Client, project: str, network: str) -> None:
+    """Create a new project's overlay, and a NIC on it in the default profile. A failure deletes the project."""
+    query = urlencode({"project": project})
+    with ExitStack() as undo:
+        undo.callback(client.request, "DELETE", f"/1.0/projects/{quote(project, safe='')}")
+        client.request("POST", f"/1.0/networks?{query}", {"name": network, "type": "overlay"})
+        undo.callback(client.request, "DELETE", f"/1.0/networks/{quote(network, safe='')}?{query}")
+        nic = {"type": "nic", "network": network, "name": "eth0"}
+        client.request("PATCH", f"/1.0/profiles/default?{query}", {"devices": {"eth0": nic}})
+        undo.pop_all()

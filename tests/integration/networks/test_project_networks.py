@@ -1,5 +1,6 @@
 """Projects with their own overlays and ACLs, as a restricted client manages them through any member."""
 
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -170,3 +171,20 @@ def test_overlay_as_a_parent_is_explained(cluster: Cluster, cluster_fingerprint:
         cluster[1].put("/1.0/instances/a/state", {"action": "start"})
     cluster[1].delete("/1.0/instances/a")
     cluster[1].delete(f"{NETWORKS}/wide")
+
+
+def test_commands_of_the_manual_create_a_usable_restricted_project(cluster: Cluster, image: bytes) -> None:
+    manual = (Path(__file__).parents[3] / "doc/projects.md").read_text()
+    block = manual.partition("## Give a project its own networks")[2].split("```")[1]
+    api = cluster[2]
+    for line in block.splitlines()[1:]:
+        program, *arguments = shlex.split(line, comments=True)
+        (api.lxc if program == "lxc" else api.command)(*arguments)
+    fingerprint = api.call("POST", "/1.0/images?project=green", image)["metadata"]["fingerprint"]
+    api.lxc("launch", fingerprint, "first", "--project=green")
+    assert "/1.0/instances/first?project=green" in api.get(f"{NETWORKS}/overlay0?project=green")["used_by"]
+    api.delete("/1.0/projects/green?force=1")
+
+    keys = ("features.networks=true", "restricted=true", "restricted.devices.nic=block")
+    refused = api.command("project", "create", "green", *(f"--config={key}" for key in keys), check=False)
+    assert refused.returncode and "/1.0/projects/green" not in api.get("/1.0/projects")
