@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from lxdnode.drivers.instance_exit import OUT_OF_MEMORY
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
-from lxdnode.node.instances import failover_policy, failures
+from lxdnode.node.instances import failures
 from lxdnode.node.instances.addresses import dns_names
 from lxdnode.node.machinery.tasks import Task
 from lxdnode.node.machinery.trio_util import Sliced
@@ -93,7 +93,7 @@ def _finding(type: FindingType, message: str, subject: str, selector: str, sourc
 def _problems(view: View, id: str, instance: Instance) -> Iterator[tuple[FindingType, str]]:
     expanded = expand(view, id)
     failure = failures.failure_of(view, expanded)
-    is_outage = failures.is_outage(view.get(FAILURES, id), failover_policy.is_requested(view, instance))
+    is_outage = failures.is_outage(view.get(FAILURES, id), expanded.config)
     if failure and failures.is_looping(failure):
         yield FindingType.INSTANCE_RESTARTING, f"{failure.reason}, and is restarted again and again"
     elif failure and failures.stays_down(failure, expanded) and is_outage:

@@ -1,10 +1,14 @@
 """Describe an instance that is down or restarting after it has ended by itself, for the API and the checks."""
 
+from collections.abc import Mapping
 from datetime import datetime
 
 import msgspec
 
+from lxdnode.drivers.config import is_true
+from lxdnode.drivers.oci.config import is_application
 from lxdnode.node.machinery.timeutil import to_datetime
+from lxdnode.node.records.instance_keys import FAILOVER
 from lxdnode.node.records.instances import FAILURES, STOPPED, Expanded, Failure
 from lxdnode.node.store.tables import View
 
@@ -49,6 +53,13 @@ def stays_down(failure: FailureState, instance: Expanded) -> bool:
     return instance.status.state == STOPPED and not failure.is_restarting
 
 
-def is_outage(failure: Failure | None, is_protected: bool) -> bool:
-    """Return whether an instance that stays down needs attention. An unprotected one that has ended may be a job."""
-    return failure is not None and (is_protected or failure.is_failed_start)
+def is_outage(failure: Failure | None, config: Mapping[str, str]) -> bool:
+    """Return whether an instance that stays down needs attention, given its expanded configuration.
+
+    An application that has exited with status 0 is a job that is done. The end of an unprotected system container or
+    virtual machine is not reported.
+    """
+    if failure is None:
+        return False
+    has_crashed = failure.is_crash and is_application(config)
+    return has_crashed or failure.is_failed_start or is_true(config.get(FAILOVER))

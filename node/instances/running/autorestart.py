@@ -163,7 +163,10 @@ class AutoRestarts:
 
     def is_down(self, id: str) -> bool:
         """Return whether an instance is stopped after a failure that is an outage, which a client's stop ends."""
-        return self._runner.live(id) is None and is_outage(self._reports.failure(id), self._is_protected(id))
+        failure = self._reports.failure(id)
+        if failure is None or self._runner.live(id) or self._node.store.view().get(INSTANCES, id) is None:
+            return False
+        return is_outage(failure, expand(self._node.store.view(), id).config)
 
     async def leave_stopped(self, id: str) -> None:
         """Leave a locked instance stopped on purpose, if it is waiting for a restart or is down."""

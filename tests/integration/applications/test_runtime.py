@@ -449,6 +449,25 @@ def test_autorestart_backs_off_until_a_stop(server: Daemon, registry: Registry) 
         change_state(server, "crash", "stop")
 
 
+@pytest.mark.slow
+def test_crashed_application_is_down_until_it_is_stopped(server: Daemon, registry: Registry) -> None:
+    def status() -> tuple[int, str]:
+        done = server.command("status", check=False)
+        return done.returncode, done.stdout.decode()
+
+    launch(server, registry, "finished", config=script("exit 0"))
+    launch(server, registry, "halted", config=script(IDLE))
+    launch(server, registry, "crashed", config=script("exit 3"))
+    server.lxc("stop", "--force", "halted")
+    wait_for_exit(server, "finished", 0)
+    within(30, "it is down", lambda: '"crashed": it has exited with status 3' in status()[1])
+    code, output = status()
+    assert code == 4
+    assert '"finished"' not in output and '"halted"' not in output
+    server.lxc("stop", "crashed")
+    within(30, "that has ended", lambda: '"crashed"' not in status()[1])
+
+
 @pytest.mark.release
 def test_log_is_rotated(server: Daemon, registry: Registry) -> None:
     launch(server, registry, "loud", config=script("seq 300000 | cat"))
