@@ -404,6 +404,9 @@ async def _in_root(
     except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
         raise
     except OSError as error:
+        if error.errno == errno.EROFS and request.services.instances.runner.live(instance.id) is None:
+            remedy = "The volumes of a stopped container can only be read. Start the container to change their files"
+            raise NodeError(with_remedy(f"File '{_path(request)}': {error.strerror}", remedy)) from None
         kind = Forbidden if isinstance(error, PermissionError) else NodeError
         raise kind(f"File '{_path(request)}': {error.strerror}") from None
     except DriverError as error:

@@ -126,17 +126,22 @@ class Root:
     """Confined access to an untrusted file tree. Use as a context manager; methods raise `OSError`.
 
     Args:
-        path: Root directory, such as `/proc/4711/root`. It must not be a symlink, except under /proc.
+        path: Root directory, such as `/proc/4711/root`. It must not be a symlink, except under /proc. Or its
+            descriptor, which this object then owns.
         entries: ID map of the ownership seen at that path: the container's map if it is running, or else the on-disk
             map (empty if unshifted).
     """
 
-    def __init__(self, path: Path | str, entries: IdMap) -> None:
+    def __init__(self, path: Path | str | int, entries: IdMap) -> None:
+        self._entries = entries
+        if isinstance(path, int):
+            self._process = "self"
+            self._descriptor = path
+            return
         is_process = Path(path).is_relative_to("/proc")
         self._process = Path(path).parts[2] if is_process else "self"
         follow = 0 if is_process else os.O_NOFOLLOW
         self._descriptor = os.open(path, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC | follow)
-        self._entries = entries
 
     def __enter__(self) -> "Root":
         return self
@@ -388,7 +393,7 @@ class Root:
         With such a file open, starting any subprocess could hang the entire daemon, because the child's `close` waits
         for the FUSE server.
         """
-        if file_system_type(path_fd) != _OVERLAY:
+        if self._process == "self" or file_system_type(path_fd) != _OVERLAY:  # A stopped container has no mounts.
             return
         status = Path(f"/proc/thread-self/fdinfo/{path_fd}").read_text().split()
         number = status[status.index("mnt_id:") + 1]

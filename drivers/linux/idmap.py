@@ -219,6 +219,25 @@ def is_same(idmap: IdMap, other: IdMap) -> bool:
     )
 
 
+def between(old: IdMap, new: IdMap) -> IdMap:
+    """Return the map of a mount that shows files which are shifted by `old` as if they were shifted by `new`."""
+    entries = []
+    for source in old or IDENTITY:
+        for target in new or IDENTITY:
+            first = max(source.Nsid, target.Nsid)
+            end = min(source.Nsid + source.Maprange, target.Nsid + target.Maprange)
+            if first < end and _same_kind(source, target):
+                entry = Entry(
+                    Isuid=source.Isuid and target.Isuid,
+                    Isgid=source.Isgid and target.Isgid,
+                    Hostid=target.Hostid + first - target.Nsid,
+                    Nsid=source.Hostid + first - source.Nsid,
+                    Maprange=end - first,
+                )
+                entries.append(entry)
+    return tuple(entries)
+
+
 def parse_raw(text: str) -> list[Entry]:
     """Parse `raw.idmap`, whose lines have the form `both|uid|gid HOST[-END] CONTAINER[-END]`.
 

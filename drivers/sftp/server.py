@@ -9,7 +9,6 @@ import os
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
-from pathlib import Path
 
 import trio
 
@@ -49,14 +48,15 @@ def open_running(init: Process) -> list[int]:
     return descriptors
 
 
-def open_stopped(rootfs: Path, disk_map: IdMap) -> list[int]:
+def open_stopped(open_root: Callable[[], int], disk_map: IdMap) -> list[int]:
     """Return the descriptors that `serve` needs for a stopped container. This call blocks, and may raise OSError.
 
     Args:
+        open_root: Opens the container's root directory.
         disk_map: The ID map with which the files are stored.
     """
     with ExitStack() as opened:
-        descriptors = [os.open(rootfs, _DIRECTORY | os.O_NOFOLLOW)]
+        descriptors = [open_root()]
         opened.callback(_close_all, descriptors)
         if disk_map:
             with idmap.user_namespace(disk_map) as namespace:

@@ -20,6 +20,7 @@ from lxdnode.drivers.config import is_true
 from lxdnode.drivers.devices.disk import attaches_volume
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.blocking_io import run_blocking
+from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.oci import volume_fill
 from lxdnode.drivers.oci.config import application_of, is_application
 from lxdnode.drivers.oci.reference import REFERENCE_KEY
@@ -29,6 +30,7 @@ from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, Superse
 from lxdnode.node.healthchecks.monitor import HealthMonitor
 from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.instances import intents
+from lxdnode.node.instances.driver.idmap_shift import rootfs_idmap
 from lxdnode.node.instances.intents import IMAGE_UPDATES, UpdateIntent
 from lxdnode.node.instances.lifecycle import creation
 from lxdnode.node.instances.lifecycle.autostart import Autostart, shutdown_timeout
@@ -192,7 +194,7 @@ class Updater:
             disks = {name: volume_fill.after_first_start(instance.devices[name]) for name in attached}
             unfilled = {name for name, path in attached.items() if volume_fill.is_due(path, disks[name])}
             devices = {name: device for name, device in instance.devices.items() if name not in unfilled}
-            with self.lifecycle.runner.driver(instance.type).open_files(instance, None) as root:
+            with Root(self.storage.root(instance.record.pool, instance.qualified_name), rootfs_idmap(instance)) as root:
                 return first_unsaved(root, volumes, devices)
 
         await self.storage.make_ready(instance.record.pool, instance.qualified_name)

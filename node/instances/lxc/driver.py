@@ -1,7 +1,7 @@
 """The instance driver that runs containers with liblxc. `InstanceDriver` documents the methods."""
 
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -9,6 +9,7 @@ from pathlib import Path
 import structlog
 import trio
 
+from lxdnode.drivers.config import is_true
 from lxdnode.drivers.cpu_work import compute
 from lxdnode.drivers.devices.nic import start_barrier
 from lxdnode.drivers.devices.registry import root_disk
@@ -19,13 +20,17 @@ from lxdnode.drivers.linux.apparmor import AppArmor
 from lxdnode.drivers.linux.blocking_io import close, open_files, run_blocking
 from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.linux.procfs import idmap_of, root_of
+from lxdnode.drivers.lxc import stopped_files
 from lxdnode.drivers.lxc.config_file import Configuration, cgroup_names
 from lxdnode.drivers.lxc.containers import RunningContainer, Runtime, last_exit
 from lxdnode.drivers.lxc.forkserver.client import ForkServer
 from lxdnode.drivers.lxc.interception import supervisor as interception
+from lxdnode.drivers.oci import volume_fill
+from lxdnode.drivers.oci.config import is_application
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.sftp import server as sftp
 from lxdnode.drivers.storage.base import POOLS, rootfs_of
+from lxdnode.drivers.storage.keys import LAST_MAP, UNMAPPED
 from lxdnode.node.errors import (
     Invalid,
 )
@@ -49,6 +54,7 @@ from lxdnode.node.instances.lxc.lxcfs_watch import LxcfsWatcher
 from lxdnode.node.instances.lxc.start_settings import cgroup_name, confinement
 from lxdnode.node.records.instances import Expanded
 from lxdnode.node.state import Node
+from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.manager import Storage
 
 logger = structlog.get_logger(__name__)
@@ -343,7 +349,24 @@ class LxcDriver:
     def open_files(self, instance: Expanded, live: ContainerHandle | None) -> Root:
         if live is not None and live.running.alive:  # Through init, so that the container's mounts are visible.
             return root_of(live.running.init, idmap_of(live.running.init))
-        return Root(self._rootfs(instance), rootfs_idmap(instance))
+        return Root(self._open_stopped(instance), rootfs_idmap(instance))
+
+    def _open_stopped(self, instance: Expanded) -> int:
+        """Open the root directory of a stopped container, with the volumes that this member has. This call blocks."""
+        view = self._node.store.view()
+        volumes = []
+        for disk in disks.of_instance(view, instance):
+            if not (disk.volume and disk.path and disk.member == self._node.member):
+                continue
+            device = instance.devices[disk.device]
+            volume, directory = self._storage.volumes.find_for_disk(instance.project, device)
+            volumes_db.check_not_in_takeover(view, disk.volume, volume.name)
+            if volume.is_block or volume.reserved_by or _is_filled_by_start(instance, directory, device):
+                continue
+            is_unmapped = is_true(volume.config.get(UNMAPPED))
+            disk_map = instance.idmap if is_unmapped else idmap.decode(volume.config.get(LAST_MAP, ""))
+            volumes.append(stopped_files.AttachedVolume(directory, disk.subpath, disk.path, disk_map, is_unmapped))
+        return stopped_files.open_tree(self._rootfs(instance), rootfs_idmap(instance), volumes)
 
     @asynccontextmanager
     async def open_sftp(self, instance: Expanded, live: ContainerHandle | None) -> AsyncIterator[trio.abc.Stream]:
@@ -351,13 +374,16 @@ class LxcDriver:
         if live:
             open_container = partial(sftp.open_running, live.running.init)
         else:
-            open_container = partial(sftp.open_stopped, self._rootfs(instance), rootfs_idmap(instance))
+            open_container = partial(sftp.open_stopped, partial(self._open_stopped, instance), rootfs_idmap(instance))
         descriptors = await open_files(instance.id, open_container, lambda opened: opened)
         async with AsyncExitStack() as stack:
+            if not live:  # Closing the root directory takes the volumes out of it.
+                stack.push_async_callback(close, instance.id, *descriptors)
             try:
                 stream = await stack.enter_async_context(sftp.serve(descriptors, charge))
             finally:
-                await close(instance.id, *descriptors)
+                if live:
+                    await close(instance.id, *descriptors)
             yield stream
 
     async def _scan(self) -> dict[str, int]:
@@ -371,3 +397,10 @@ class LxcDriver:
 
     def _rootfs(self, instance: Expanded) -> Path:
         return self._storage.root(instance.record.pool, instance.qualified_name)
+
+
+def _is_filled_by_start(instance: Expanded, volume: Path, disk: Mapping[str, str]) -> bool:
+    """Return whether an application's next start copies the files at a disk's path into its empty volume."""
+    with suppress(OSError):
+        return is_application(instance.config) and volume_fill.is_due(volume, disk)
+    return False

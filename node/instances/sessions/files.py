@@ -4,7 +4,7 @@ import os
 import signal
 import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
 
 import trio
@@ -25,6 +25,7 @@ from lxdnode.node.machinery.trio_util import run_until
 from lxdnode.node.machinery.work_queue import JobKind, WorkQueue
 from lxdnode.node.records.instances import INSTANCES, Expanded, expand
 from lxdnode.node.state import Node
+from lxdnode.node.storage import disks
 
 _RELEASE_FILE = JobKind("release an open file of", INSTANCES.name)
 MAX_SFTP_SESSIONS = 64
@@ -100,7 +101,12 @@ async def serve_sftp(
         NodeError: The instance is busy, or the server did not start.
     """
     live = runner.live(id)
-    with node.locks.session(id, {Effect.REPLACES_FILES} if live else {Effect.REPLACES_FILES, Effect.POWER}):
+    with ExitStack() as sessions:
+        conflicts = {Effect.REPLACES_FILES} if live else {Effect.REPLACES_FILES, Effect.POWER}
+        sessions.enter_context(node.locks.session(id, conflicts))
+        view = node.store.view()
+        for volume in () if live else disks.volume_ids(view, expand(view, id)):
+            sessions.enter_context(node.locks.session(volume, {Effect.REPLACES_FILES}))
         if node.locks.session_count(id) > MAX_SFTP_SESSIONS:
             raise Unavailable(f"The instance already has {MAX_SFTP_SESSIONS} SFTP sessions. Close some of them")
         if intents.readable(node, id).phase == "moving" or lease.is_handing_over(id):

@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import threading
+import uuid
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -148,3 +149,50 @@ def test_lxc_file_mount(make: ContainerFactory, tmp_path: Path) -> None:
         finally:
             subprocess.run(["umount", "--lazy", tmp_path], check=False)
             mount.kill()
+
+
+def test_stopped_container_shows_its_volumes_read_only(either: RunningContainer, tmp_path: Path) -> None:
+    (secret := tmp_path / "secret").write_text("host")
+    box = either
+    api = box.api
+    volume = f"data-{uuid.uuid4().hex[:8]}"
+    api.post(f"/1.0/storage-pools/default/volumes/custom?target={box.holder.name}", {"name": volume})
+
+    def attach(name: str, source: str, *keys: str) -> None:
+        api.lxc("config", "device", "add", box.name, name, "disk", "pool=default", f"source={source}", *keys)
+
+    attach("data", volume, "path=/data")
+    box.run("sh", "-c", "cd /data; mkdir sub; echo kept > sub/note; chown 5:6 sub/note; chmod 600 sub/note")
+    box.run("sh", "-c", f"cd /data; ln -s {secret} link; ln -s ../../../../../../../.. up; ln -s / trap")
+    box.run("sh", "-c", "echo root > /note; ln -s /data/sub /shortcut")
+    api.lxc("stop", "--force", box.name)
+    attach("part", f"{volume}/sub", "path=/new/part", "readonly=true")
+    attach("file", f"{volume}/sub/note", "path=/new/file")
+    attach("trap", f"{volume}/trap", "path=/trap")
+    forbidden = ("/data/link", f"/data/up{secret}", f"/data/../../..{secret}", f"/trap{secret}", "/new/part/../link")
+    with session(box) as sftp:
+        for path in ("/data/sub/note", "/shortcut/note", "/new/part/note", "/new/file"):
+            assert (sftp.read(path), sftp.owner(path)) == (b"kept\n", (5, 6))
+            _status, headers, content = api.request("GET", f"{box.url}/files?path={path}")
+            assert (content, headers["x-lxd-uid"], headers["x-lxd-gid"]) == (b"kept\n", "5", "6")
+        assert sftp.read("/data/up/note") == b"root\n"
+        for path in forbidden:
+            with pytest.raises(SftpError):
+                sftp.read(path)
+            assert api.request("GET", f"{box.url}/files?path={path}")[2] != b"host"
+        with pytest.raises(SftpError):
+            sftp.write("/data/sub/note", b"changed")
+        with pytest.raises(ApiError, match="Start the container to change their files"):
+            api.call("POST", f"{box.url}/files?path=/data/other", b"new")
+        sftp.write("/note", b"the root disk is still writable")
+        assert [entry["name"] for entry in api.get(f"{box.url}/directory?path=/data/sub")["entries"]] == ["note"]
+        assert box.holder.process is not None
+        assert "/rootfs/data" not in Path(f"/proc/{box.holder.process.pid}/mountinfo").read_text()
+        api.lxc("storage", "volume", "snapshot", "default", volume, "before")
+        api.lxc("storage", "volume", "restore", "default", volume, "before")
+        assert sftp.is_closed()
+    api.lxc("file", "pull", "-r", f"{box.name}/data/sub", str(tmp_path))
+    assert (tmp_path / "sub/note").read_text() == "kept\n"
+    for name in ("data", "part", "file", "trap"):
+        api.lxc("config", "device", "remove", box.name, name)
+    api.lxc("storage", "volume", "delete", "default", volume)
