@@ -105,7 +105,7 @@ async def show_diverged(request: ApiRequest) -> Response:
 
 @blueprint.api_route("POST", f"{_DIVERGED}/<name>", permission=Permission.CREATE, extension="cluster_healing")
 async def open_diverged(request: ApiRequest) -> Response:
-    """Make diverged data a stopped instance of the same name, with its snapshots and custom volumes.
+    """Turn diverged data into the stopped instances of its `opens_as`, with their snapshots and custom volumes.
 
     The client must also be allowed to access the files of the project's instances, and to create those volumes.
     """
@@ -119,7 +119,8 @@ async def open_diverged(request: ApiRequest) -> Response:
     if entry.member != request.node.member:
         return forward(request, entry.member)
     open_data = partial(request.services.orphans.open_diverged, request.project, name, request.caller.author)
-    return start_operation(request, "Opening diverged data", name, lambda _op: open_data())
+    first = next(iter(copies.describe(view, entry, request.node.members).opens_as), name)
+    return start_operation(request, "Opening diverged data", first, lambda _op: open_data())
 
 
 @blueprint.api_route("DELETE", f"{_DIVERGED}/<name>", permission=Permission.DELETE_ALL, extension="cluster_healing")
@@ -137,7 +138,7 @@ async def discard_diverged(request: ApiRequest) -> Response:
 
 def _require_on_volumes(request: ApiRequest, entry: copies.Entry, entitlement: Entitlement) -> None:
     """Raise Forbidden unless the client has an entitlement in the project of the diverged custom volumes, if any."""
-    if any(volume.kind is Kind.CUSTOM for volume in entry.record.volumes):
+    if any(volume.kind is Kind.CUSTOM for volume in entry.volumes):
         request.require_feature(VOLUMES_FEATURE, entitlement)
 
 

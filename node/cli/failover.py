@@ -50,10 +50,10 @@ def list_instances(directory: str | None, style: str) -> None:
         click.echo("These addresses would not follow their instance. Those on an overlay network do:")
         for line in bound:
             click.echo(f"  {escape_unprintable(line)}")
-    left = [copy for row in rows for copy in row["diverged"]]
+    left = list({(copy["project"], copy["name"]): copy for row in rows for copy in row["diverged"]}.values())
     if left and style == "table":
         click.echo('Failovers have left writes behind that the instances lack. See "lxd-node failover diverged":')
-        _show_copies(left, "table", "project", "instance")
+        _show_copies(left, "table", "project", "instances")
 
 
 def _without_stacks_in_groups(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -156,7 +156,7 @@ def list_diverged(directory: str | None, project: str, all_projects: bool, style
     """List the diverged data, with its member and the period of the writes that only it holds."""
     query = "all-projects=true" if all_projects else f"project={quote(project, safe='')}"
     _show_copies(
-        Client(state_directory(directory)).request("GET", f"{_DIVERGED}?{query}"), style, "project", "instance"
+        Client(state_directory(directory)).request("GET", f"{_DIVERGED}?{query}"), style, "project", "instances"
     )
 
 
@@ -165,16 +165,21 @@ def list_diverged(directory: str | None, project: str, all_projects: bool, style
 @project_option
 @click.argument("name")
 def open_diverged(directory: str | None, project: str, name: str) -> None:
-    """Make the diverged data NAME a stopped instance of that name, with its snapshots and custom volumes.
+    """Turn the diverged data NAME into stopped instances, with their snapshots and custom volumes.
 
-    The instance has new MAC addresses, and no static addresses or proxies. Delete it and its volumes afterwards.
+    Nothing is started. "lxc file pull" reads the files of a stopped container, including those on its volumes.
+    The new instances get none of the addresses and ports of the live ones. Delete them and their volumes afterwards.
     """
     client = Client(state_directory(directory))
     copy = client.request("GET", _diverged_url(project, name))
     with progress("opening"):
         client.request("POST", _diverged_url(project, name))
     volumes = f", with the custom volumes {', '.join(copy['volumes'])}," if copy["volumes"] else ""
-    report_change(f"Opened {name} on {copy['location']}{volumes}", project)
+    report_change(f"Opened {', '.join(copy['opens_as']) or name} on {copy['location']}{volumes}", project)
+    if copy["opens_as"]:
+        flag = "" if project == "default" else f" --project {project}"
+        example = f"lxc file pull -r {copy['opens_as'][0]}/PATH .{flag}"
+        click.echo(f"Nothing was started. To copy files out of a stopped container and its volumes, run: {example}")
 
 
 @diverged.command("discard")
@@ -185,7 +190,7 @@ def open_diverged(directory: str | None, project: str, name: str) -> None:
 def discard_diverged(directory: str | None, project: str, yes: bool, name: str) -> None:
     """Delete the diverged data NAME permanently. A member that is offline does so when it returns."""
     client = Client(state_directory(directory))
-    _show_copies([client.request("GET", _diverged_url(project, name))], "table", "project", "instance")
+    _show_copies([client.request("GET", _diverged_url(project, name))], "table", "project", "instances")
     confirm(client, "Permanently delete the only copy of these writes?", yes)
     client.request("DELETE", _diverged_url(project, name))
     report_change(f"Discarded {name}", project)

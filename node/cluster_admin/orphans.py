@@ -122,7 +122,7 @@ class Orphans:
             return await self._for_each(volumes, take)
 
     async def open_diverged(self, project: str, name: str, requestor: str) -> None:
-        """Make this member's diverged data a stopped instance with its snapshots and custom volumes, in place.
+        """Make this member's diverged data stopped instances with their snapshots and custom volumes, in place.
 
         Raises:
             NodeError: It cannot be read, a name is taken, or the project does not allow it. Nothing has changed then.
@@ -134,7 +134,8 @@ class Orphans:
             entry = copies.find(node.store.view(), project, name)
             if problem := copies.unavailable(node.store.view(), entry, node.members):
                 raise Unavailable(f'Cannot open diverged data "{name}" yet: {problem}')
-            parts = await self._describe_diverged(entry.record)
+            parts = await self._describe_diverged([part.record for part in entry.parts])
+            new_names = copies.describe(node.store.view(), entry, node.members).opens_as
 
             def write(tx: Tx, batch: list[_Orphan]) -> None:
                 for orphan in batch:
@@ -143,13 +144,15 @@ class Orphans:
             def write_first(tx: Tx) -> None:
                 if copies.claim(tx, project, name) != entry:
                     raise NodeError(f'Diverged data "{name}" has changed. Try again')
-                if tx.find(KIND, name, project):
-                    raise AlreadyExists(f'Cannot open diverged data: rename the existing instance "{name}" first')
-                tx.delete(DIVERGED, entry.key, str(entry.member))
+                for taken in (new for new in new_names if tx.find(KIND, new, project)):
+                    raise AlreadyExists(f'Cannot open diverged data: rename the existing instance "{taken}" first')
+                for part in entry.parts:
+                    tx.delete(DIVERGED, part.key, str(entry.member))
                 write(tx, batches[0])
 
             # Only very many snapshots need a second transaction. A crash before it leaves them as orphans.
-            batches = [list(parts)[first : first + _BATCH_SIZE] for first in range(0, len(parts), _BATCH_SIZE)]
+            size = max(_BATCH_SIZE, sum(not orphan.volume.kind.is_snapshot for orphan in parts))
+            batches = [list(parts)[first : first + size] for first in range(0, len(parts), size)]
             commit = partial(node.store.transact, requestor=requestor, request=f"open diverged data {name}", waits=True)
             await commit(write_first)
             for batch in batches[1:]:
@@ -158,11 +161,11 @@ class Orphans:
             for orphan in (orphan for orphan in parts if orphan.volume.kind is Kind.CONTAINER):
                 self._storage.link_all(orphan.pool, orphan.volume.name)
 
-    async def _describe_diverged(self, divergence: Divergence) -> dict[_Orphan, OrphanMetadata]:
-        """Return the metadata of the volumes of diverged data: custom volumes, the root volume, and then snapshots."""
-        custom = dict(_custom_metadata(self._node.store.view(), divergence))
-        volumes = sorted(divergence.volumes, key=lambda one: (one.kind.is_snapshot, one.kind is not Kind.CUSTOM))
-        parts = [_Orphan(volume.pool, copies.stored(volume, divergence)) for volume in volumes]
+    async def _describe_diverged(self, records: Sequence[Divergence]) -> dict[_Orphan, OrphanMetadata]:
+        """Return the metadata of the volumes of diverged data: custom volumes, root volumes, and then snapshots."""
+        custom = dict(pair for record in records for pair in _custom_metadata(self._node.store.view(), record))
+        parts = [_Orphan(volume.pool, copies.stored(volume, record)) for record in records for volume in record.volumes]
+        parts.sort(key=lambda part: (part.volume.kind.is_snapshot, part.volume.kind is not Kind.CUSTOM))
         found = dict[_Orphan, OrphanMetadata]()
 
         async def note(orphan: _Orphan, recovered: OrphanMetadata) -> None:
@@ -322,7 +325,8 @@ class Orphans:
             return id
         _check_name(tx, orphan)
         is_free = recovered.id and not tx.get(INSTANCES, recovered.id) and not tx.get(TRASH, recovered.id)
-        id = recovered.id if is_free else str(uuid.uuid4())
+        # With the ID of a deleted original, diverged data would get whatever is bound to that ID.
+        id = recovered.id if is_free and MARKER not in name else str(uuid.uuid4())
         spec = replace(importer.spec_from_backup(project, name, saved, ""), volume=keys, volume_description=description)
         if MARKER in name:
             spec = instance_db.as_copy(spec)
@@ -434,7 +438,9 @@ def _as_separate_instance(view: View, saved: BackupInstance, name: str, expanded
         elif attaches_volume(device):
             devices[key] = device | {"source": renamed_source(device, volume_name(device) + marker + time)}
     config = saved.config | {FAILOVER: "false", "boot.autostart": "false"}
-    return msgspec.structs.replace(saved, config=config, devices=devices)
+    # A restore test would start a copy of it, and an ephemeral instance would be deleted by its first stop.
+    config["backups.test.schedule"] = "@never"
+    return msgspec.structs.replace(saved, config=config, devices=devices, ephemeral=False)
 
 
 def _adapt_to_cluster(

@@ -171,23 +171,24 @@ def _choice_remedy(current: status.FailoverStatus) -> str:
 def _diverged_data(context: Context) -> Iterator[Finding]:
     view = context.view
     for entry in copies.listed(view):
-        instance = view.get(INSTANCES, entry.record.container)
-        if instance and instance.operation == FAILING_OVER and not entry.is_kept:
+        instances = [view.get(INSTANCES, part.record.container) for part in entry.parts]
+        if not entry.is_kept and any(instance and instance.operation == FAILING_OVER for instance in instances):
             continue  # The new member may still fetch it.
         copy = copies.describe(view, entry, context.require_daemon().node.members)
         inspect = copies.command(f"diverged open {copy.name}", copy.project)
         discard = copies.command(f"diverged discard {copy.name}", copy.project)
         # The text does not follow the member's state, so that its return changes no warning.
-        name = qualify(copy.project, copy.instance)
+        owner = _owner_of(copy)
         place = f'on {copy.location} as "{copy.name}"'
-        message = f'Instance "{name}" lacks {copies.period(copy.since, copy.until)}, which a failover has left {place}'
+        message = f"{owner} lacks {copies.period(copy.since, copy.until)}, which a failover has left {place}"
         remedy = (
-            f"While {copy.location} is online, {inspect} makes it a stopped instance, from which you can recover "
-            f"them. If you are sure that you need none, run {discard}"
+            f"While {copy.location} is online, {inspect} lets you read those files, and starts nothing. "
+            f"If you are sure that you need none, run {discard}"
         )
-        is_spare = entry.record.transfer != "partial" and instance is not None  # Otherwise it may be the only copy.
+        # Without its instance, it may be the only copy.
+        is_spare = all(part.record.transfer != "partial" for part in entry.parts) and all(instances)
         if is_spare:
-            message = f'Instance "{name}" has failed over with all of its data. A spare copy of that is {place}'
+            message = f"{owner} has failed over with all of its data. A spare copy of that is {place}"
             remedy = f"It was kept because the new member was offline. Once the instance runs again, run {discard}"
         yield Finding(
             FindingType.DIVERGED_DATA,
@@ -198,6 +199,14 @@ def _diverged_data(context: Context) -> Iterator[Finding]:
             url("diverged-data", copy.name, project=copy.project),
             cluster_wide=True,
         )
+
+
+def _owner_of(copy: copies.DataCopy) -> str:
+    """Name the instance, stack or group whose data has diverged, for the beginning of a sentence."""
+    names = ", ".join(f'"{qualify(copy.project, name)}"' for name in copy.instances)
+    if len(copy.instances) == 1:
+        return f"Instance {names}"
+    return f'Stack "{qualify(copy.project, copy.stack)}"' if copy.stack else f"The group of {names}"
 
 
 def unrecorded_diverged_data(orphans: Iterable[Located]) -> list[Finding]:

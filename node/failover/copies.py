@@ -15,6 +15,7 @@ from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.machinery.timeutil import to_datetime
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.members import Members
+from lxdnode.node.records import stacks
 from lxdnode.node.records.failover import (
     DIVERGED,
     DIVERGENCES,
@@ -35,33 +36,37 @@ from lxdnode.node.store.tables import Table, Tx, View
 
 
 class DataCopy(msgspec.Struct):
-    """A copy of an instance's data that the instance does not use.
+    """A copy of the data of an instance, or of a group of instances, that they do not use.
 
     Attributes:
-        name: Identifies it within the project. Diverged data is opened as an instance with this name.
-        instance: The instance's present name, or its last one.
+        name: Identifies it within the project.
+        instances: The present names of the instances, or their last ones.
+        stack: The stack to which they belonged when the data diverged, or "".
         location: The member that has it.
         since: Diverged data holds the writes from this time on, which the instance lacks. Null for a replica, or if
             the time is unknown.
         until: It holds no later write.
+        opens_as: The names of the instances that diverged data becomes when it is opened.
         volumes: The names that its custom volumes get when it is opened.
         problem: Why it cannot be used at the moment, or "".
     """
 
     name: str
     type: Literal["diverged", "replica"]
-    instance: str
+    instances: list[str]
+    stack: str
     project: str
     location: str
     since: datetime | None
     until: datetime
+    opens_as: list[str]
     volumes: list[str]
     problem: str
 
 
 @dataclass(frozen=True)
-class Entry:
-    """The record of diverged data, with its member's ID and its key. `is_kept` is True once it has been set aside."""
+class Part:
+    """The record of one instance's diverged data, with its member's ID and its key. `is_kept` once it is set aside."""
 
     member: int
     key: str
@@ -76,10 +81,24 @@ class Entry:
     def project(self) -> str:
         return split_qualified(self.record.name)[0]
 
+
+@dataclass(frozen=True)
+class Entry:
+    """What one failover has left of a group in a project. Users see, open and discard it as a whole."""
+
+    member: int
+    project: str
+    name: str
+    parts: tuple[Part, ...]
+
     @property
-    def name(self) -> str:
-        record = self.record
-        return split_qualified(db.diverged_name(Kind.CONTAINER, record.name, record.container, record.suffix))[1]
+    def is_kept(self) -> bool:
+        """Whether its member has set all of it aside."""
+        return all(part.is_kept for part in self.parts)
+
+    @property
+    def volumes(self) -> list[VolumeRef]:
+        return [volume for part in self.parts for volume in part.record.volumes]
 
 
 def stored(volume: VolumeRef, divergence: Divergence) -> Volume:
@@ -87,13 +106,13 @@ def stored(volume: VolumeRef, divergence: Divergence) -> Volume:
     return Volume(volume.kind, db.diverged_name(volume.kind, volume.name, divergence.container, divergence.suffix))
 
 
-def entries(view: View) -> Iterator[Entry]:
+def all_parts(view: View) -> Iterator[Part]:
     """Yield all records of diverged data, except those whose project is gone. A new one may have its name."""
     for table, member, key, record in divergences(view):
-        entry = Entry(member, key, record, table is DIVERGED)
-        current = project_id(view, entry.project)
+        part = Part(member, key, record, table is DIVERGED)
+        current = project_id(view, part.project)
         if current and record.project in ("", current):
-            yield entry
+            yield part
 
 
 def is_shown(record: Divergence, *, is_kept: bool) -> bool:
@@ -104,8 +123,16 @@ def is_shown(record: Divergence, *, is_kept: bool) -> bool:
 
 def listed(view: View) -> list[Entry]:
     """Return the diverged data that users see, oldest first."""
-    shown = (entry for entry in entries(view) if is_shown(entry.record, is_kept=entry.is_kept))
-    return sorted(shown, key=lambda entry: (entry.record.suffix, entry.record.name))
+    grouped = dict[tuple[int, str, str], list[Part]]()
+    for part in sorted(all_parts(view), key=lambda part: (part.record.suffix, part.record.name)):
+        if is_shown(part.record, is_kept=True):  # The rest of a group is kept for the sake of any part that is shown.
+            name = part.record.group_name or db.opened_name(part.record)
+            grouped.setdefault((part.member, part.project, name), []).append(part)
+    return [
+        Entry(member, project, name, tuple(parts))
+        for (member, project, name), parts in grouped.items()
+        if any(is_shown(part.record, is_kept=part.is_kept) for part in parts)
+    ]
 
 
 def find(view: View, project: str, name: str) -> Entry:
@@ -118,20 +145,28 @@ def find(view: View, project: str, name: str) -> Entry:
 
 def describe(view: View, entry: Entry, members: Members) -> DataCopy:
     """Return diverged data as the API shows it."""
-    record = entry.record
-    instance = view.get(INSTANCES, record.container)
-    is_same_project = instance is not None and instance.project == entry.project
+    records = [part.record for part in entry.parts]
+    since = min(record.since for record in records)
     return DataCopy(
         name=entry.name,
         type="diverged",
-        instance=instance.name if instance and is_same_project else split_qualified(record.name)[1],
+        instances=sorted(_instance_name(view, part) for part in entry.parts),
+        stack=next((record.stack for record in records if record.stack), ""),
         project=entry.project,
         location=name_of(view, entry.member),
-        since=to_datetime(record.since) if record.since else None,
-        until=to_datetime(record.until),
-        volumes=[custom_name(one, record) for one in record.volumes if one.kind is Kind.CUSTOM],
+        since=to_datetime(since) if since else None,
+        until=to_datetime(max(record.until for record in records)),
+        opens_as=[db.opened_name(record) for record in records if record.container in record.volume_ids],
+        volumes=[
+            custom_name(volume, record) for record in records for volume in record.volumes if volume.kind is Kind.CUSTOM
+        ],
         problem=unavailable(view, entry, members),
     )
+
+
+def _instance_name(view: View, part: Part) -> str:
+    instance = view.get(INSTANCES, part.record.container)
+    return instance.name if instance and instance.project == part.project else split_qualified(part.record.name)[1]
 
 
 def custom_name(volume: VolumeRef, divergence: Divergence) -> str:
@@ -162,7 +197,8 @@ def _of_instance(view: View, id: str) -> Sequence[Entry]:
     def index() -> dict[str, list[Entry]]:  # The status of all instances would otherwise be quadratic.
         by_instance = dict[str, list[Entry]]()
         for entry in listed(view):
-            by_instance.setdefault(entry.record.container, []).append(entry)
+            for part in entry.parts:
+                by_instance.setdefault(part.record.container, []).append(entry)
         return by_instance
 
     return view.cached(_of_instance, index).get(id, ())
@@ -175,7 +211,7 @@ def diverged_data_of(view: View, id: str, members: Members) -> list[DataCopy]:
 
 def check_none(view: View, action: str, *, member: int | None = None, pool: str = "") -> None:
     """Raise Invalid if a member or a pool has diverged data. `action` says what would lose it."""
-    found = [one for one in listed(view) if one.member == member or any(v.pool == pool for v in one.record.volumes)]
+    found = [one for one in listed(view) if one.member == member or any(v.pool == pool for v in one.volumes)]
     if found:
         raise Invalid(
             f"Cannot {action}: it has the diverged data {', '.join(one.name for one in found)}. Open or discard that "
@@ -200,14 +236,24 @@ def _candidates(view: View, instance: Expanded, members: Members) -> list[tuple[
     if any(found.is_usable and found.member in reachable and not obstacles[found.member] for found in replicas):
         return []
     # Without states, a takeover had not finished on that member.
-    entries = (entry for entry in _with_data_of(view, instance) if entry.record.states)
-    candidates = [(entry.member, entry.key, describe(view, entry, members)) for entry in entries]
+    complete = ((entry, part) for entry, part in _with_data_of(view, instance) if part.record.states)
+    candidates = [(entry.member, part.key, describe(view, entry, members)) for entry, part in complete]
     for found in replicas:
         location = name_of(view, found.member)
         problem = "" if found.member in reachable else f"{location} is offline"
         until = to_datetime(found.taken_at)
         copy = DataCopy(
-            f"replica-on-{location}", "replica", instance.name, instance.project, location, None, until, [], problem
+            name=f"replica-on-{location}",
+            type="replica",
+            instances=sorted(peer.name for peer in group if peer.project == instance.project),
+            stack=stacks.name_of(instance.record),
+            project=instance.project,
+            location=location,
+            since=None,
+            until=until,
+            opens_as=[],
+            volumes=[],
+            problem=problem,
         )
         candidates.append((found.member, OLD_REPLICA, copy))
     for member, choice, copy in candidates:
@@ -216,11 +262,12 @@ def _candidates(view: View, instance: Expanded, members: Members) -> list[tuple[
     return sorted(candidates, key=lambda candidate: candidate[2].until, reverse=True)
 
 
-def _with_data_of(view: View, instance: Expanded) -> list[Entry]:
+def _with_data_of(view: View, instance: Expanded) -> list[tuple[Entry, Part]]:
     """Return the diverged data on other members that has an instance's root volume, or else its first local one."""
     volumes = replica_db.replicated_ids(view, [instance])[:1]
     keys = {copy.key for id in volumes for copy in copies_of(view, id) if copy.member != instance.record.member}
-    return [entry for entry in listed(view) if entry.key in keys and entry.project == instance.project]
+    in_project = (entry for entry in listed(view) if entry.project == instance.project)
+    return [(entry, part) for entry in in_project for part in entry.parts if part.key in keys]
 
 
 def _missing_data(view: View, group: list[Expanded], member: int, choice: str) -> str:
@@ -328,14 +375,16 @@ def claim(tx: Tx, project: str, name: str) -> Entry:
         Invalid: A forced failover is starting it.
     """
     entry = find(tx.peek, project, name)
-    tx.get(entry.table, entry.key, str(entry.member))  # A concurrent change must cause a conflict.
+    for part in entry.parts:
+        tx.get(part.table, part.key, str(entry.member))  # A concurrent change must cause a conflict.
     chosen = {handover.copy for _id, handover in tx.all(HANDOVERS) if not handover.error}
     chosen |= {takeover.copy for _key, takeover in tx.all(TAKEOVERS)}
-    if not chosen.isdisjoint(entry.record.group or (entry.key,)):
+    if any(key in chosen for part in entry.parts for key in part.record.group or (part.key,)):
         raise Invalid(f'Diverged data "{name}" is being started by a forced failover')
     return entry
 
 
 def discard(tx: Tx, entry: Entry) -> None:
     """Have claimed diverged data deleted by its member, as soon as that is online."""
-    tx.put(entry.table, entry.key, msgspec.structs.replace(entry.record, is_discarded=True), str(entry.member))
+    for part in entry.parts:
+        tx.put(part.table, part.key, msgspec.structs.replace(part.record, is_discarded=True), str(entry.member))

@@ -20,6 +20,7 @@ from lxdnode.node.records.failover import (
     MOVE_COPIES,
     REPLICAS,
     TAKEOVERS,
+    Divergence,
     Handover,
     handed_over_with,
     pending_handover,
@@ -50,6 +51,11 @@ def diverged_name(kind: Kind, name: str, id: str, suffix: str) -> str:
     if (excess := len(name) + len(suffix) - _MAX_NAME_LENGTH) > 0:
         name = name[: -min(excess + 4, len(split_qualified(name)[1]) - 1) or None] + id[:4]
     return name + suffix + slash + snapshot
+
+
+def opened_name(record: Divergence) -> str:
+    """Return the name, within its project, of the instance that diverged data becomes when it is opened."""
+    return split_qualified(diverged_name(Kind.CONTAINER, record.name, record.container, record.suffix))[1]
 
 
 def remove_member(tx: Tx, number: int) -> None:

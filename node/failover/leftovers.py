@@ -24,10 +24,10 @@ async def true_orphans(node: Node, scan: Callable[[View], Awaitable[list[Located
 
 
 def _leftovers(node: Node) -> Iterator[Located]:
-    for entry in (entry for entry in copies.entries(node.store.view()) if entry.member == node.member):
-        for volume in entry.record.volumes:
-            yield volume.pool, copies.stored(volume, entry.record)
-            if not entry.is_kept:
+    for left in (left for left in copies.all_parts(node.store.view()) if left.member == node.member):
+        for volume in left.record.volumes:
+            yield volume.pool, copies.stored(volume, left.record)
+            if not left.is_kept:
                 yield volume.pool, Volume(volume.kind, volume.name)
     for _id, move in node.local_state.all(MOVES):
         for pool in filter(None, (move.pool, move.target)):

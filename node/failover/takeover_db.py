@@ -21,7 +21,7 @@ from lxdnode.node.instances import groups, snapshot_db
 from lxdnode.node.instances.config.volatile import split
 from lxdnode.node.members.db import name_of
 from lxdnode.node.moves import db as move_db
-from lxdnode.node.records import lifecycle_events
+from lxdnode.node.records import lifecycle_events, stacks
 from lxdnode.node.records.failover import (
     DIVERGED,
     DIVERGENCES,
@@ -201,7 +201,7 @@ def take_over(
     _keep_passed_over_replicas(tx, plan)
     if not plan.is_complete:
         _keep_newer_data(tx, plan)
-    left = _leave_behind(tx, plan)
+    left = _leave_behind(tx, plan, now)
     remove_from_takeovers(tx, volumes)
     for instance in group:
         _change_instance_member(tx, instance, host)
@@ -247,7 +247,7 @@ def _shares(view: View, group: Sequence[Expanded]) -> list[tuple[Expanded, list[
     return shares
 
 
-def _leave_behind(tx: Tx, plan: _Plan) -> tuple[str, ...]:
+def _leave_behind(tx: Tx, plan: _Plan, now: float) -> tuple[str, ...]:
     """Record the old member's data, and return the keys. Call this before anything is rolled back."""
     lease = tx.get(LEASES, str(plan.source))
     origins = plan.common if plan.chosen else plan.started
@@ -264,7 +264,7 @@ def _leave_behind(tx: Tx, plan: _Plan) -> tuple[str, ...]:
         states = {id: replica_db.file_state(tx, parts[id][-1], partial(expand, tx)) for id in ids if has_files}
         volumes = [part for id in ids for part in parts[id]]
         record = msgspec.structs.replace(
-            _new_divergence(tx, instance.id, instance.qualified_name, volumes, past.at),
+            _new_divergence(tx, instance, instance.qualified_name, volumes),
             backups=backups,
             copies={copy.volume.id: copy.name for copy in copies if copy},
             states=states,
@@ -274,7 +274,7 @@ def _leave_behind(tx: Tx, plan: _Plan) -> tuple[str, ...]:
             transfer="replicated" if plan.is_complete else "partial",
         )
         records.append(record)
-    return _put_divergences(tx, plan.source, records)
+    return _put_divergences(tx, plan.source, records, now)
 
 
 def is_passed_over(replica: Replica, common: Replica, *, is_chosen: bool) -> bool:
@@ -317,7 +317,7 @@ def _turn_into_diverged_data(tx: Tx, plan: _Plan, member: int, replicas: Mapping
         volumes = [copy.volume for copy in copies]
         name = next((volume.name for volume in volumes if volume.kind is Kind.CONTAINER), instance.qualified_name)
         record = msgspec.structs.replace(
-            _new_divergence(tx, instance.id, name, volumes, until),
+            _new_divergence(tx, instance, name, volumes),
             copies={copy.volume.id: copy.name for copy in copies},
             states={copy.volume.id: copy.state for copy in copies if not copy.volume.kind.is_snapshot},
             since=common_at if common_at < until else 0.0,
@@ -325,7 +325,7 @@ def _turn_into_diverged_data(tx: Tx, plan: _Plan, member: int, replicas: Mapping
             is_replica=True,
         )
         records.append(record)
-    _put_divergences(tx, member, records)
+    _put_divergences(tx, member, records, until)
     for id in replicas:
         tx.delete(REPLICAS, str(member), id)
 
@@ -351,28 +351,53 @@ def _oldest(replicas: Iterable[Replica]) -> float:
     return min((replica.taken_at for replica in replicas), default=0.0)
 
 
-def _put_divergences(tx: Tx, member: int, records: Sequence[Divergence]) -> tuple[str, ...]:
-    """Write the records of what one member keeps of a group, and return their keys."""
+def _put_divergences(tx: Tx, member: int, records: Sequence[Divergence], at: float) -> tuple[str, ...]:
+    """Write the records of what one member keeps of a group, and return their keys.
+
+    All get one suffix, because their disks must find each other's volumes. It is that of the Unix time `at`, or of the
+    next second with which all names are free.
+    """
     keys = tuple(str(uuid.uuid4()) for _record in records)
-    for key, record in zip(keys, records, strict=True):
+    view = tx.preview()
+    members = view.raw_records(MEMBERS.name, "")
+    pairs = (pair for table in (DIVERGENCES, DIVERGED) for number in members for pair in view.all(table, number))
+    taken = {name for _key, record in pairs for name in _names(record)}
+    named = _with_suffix(records, db.diverged_suffix(at))
+    while any(name in taken for record in named for name in _names(record)):
+        at += 1
+        named = _with_suffix(records, db.diverged_suffix(at))
+    for key, record in zip(keys, named, strict=True):
         tx.put(DIVERGENCES, key, msgspec.structs.replace(record, group=keys if len(keys) > 1 else ()), str(member))
     return keys
 
 
-def _new_divergence(tx: Tx, id: str, name: str, volumes: Collection[VolumeRef], at: float) -> Divergence:
-    """Return a record for an instance's volumes that is named after the Unix time `at`, or the next free second."""
+def _with_suffix(records: Sequence[Divergence], suffix: str) -> list[Divergence]:
+    """Give the records of a group a suffix, and name the group after its stack or else after its oldest instance."""
+    suffixed = [msgspec.structs.replace(record, suffix=suffix) for record in records]
+    if len(suffixed) == 1:
+        return suffixed
+    names = dict[str, str]()
+    for record in sorted(suffixed, key=lambda record: not record.stack):
+        names.setdefault(record.project, record.stack + suffix if record.stack else db.opened_name(record))
+    return [msgspec.structs.replace(record, group_name=names[record.project]) for record in suffixed]
+
+
+def _names(record: Divergence) -> list[tuple[str, str]]:
+    """Return the names that diverged data occupies, each with the name of its project."""
+    project = split_qualified(record.name)[0]
+    return [(project, name) for name in (db.opened_name(record), record.group_name) if name]
+
+
+def _new_divergence(tx: Tx, instance: Expanded, name: str, volumes: Collection[VolumeRef]) -> Divergence:
+    """Return a record for the volumes of an instance that had a qualified name. `_put_divergences` adds the suffix."""
     view = tx.preview()
-    members = view.raw_records(MEMBERS.name, "")
-    pairs = (pair for table in (DIVERGENCES, DIVERGED) for member in members for pair in view.all(table, member))
-    taken = {record.suffix for _key, record in pairs if record.name == name}
-    while db.diverged_suffix(at) in taken:
-        at += 1
     project = project_id(view, split_qualified(name)[0]) or ""
     custom = {}
     for volume in (volume for volume in volumes if volume.kind is Kind.CUSTOM):
         with suppress(NotFound):  # An old replica can have a volume that was deleted since.
             custom[volume.id] = volumes_db.locate(view, volume.id)[1]
-    return Divergence(id, name, db.diverged_suffix(at), tuple(volumes), project=project, custom=custom)
+    stack = stacks.name_of(instance.record)
+    return Divergence(instance.id, name, "", tuple(volumes), project=project, custom=custom, stack=stack)
 
 
 def _change_instance_member(tx: Tx, instance: Expanded, host: instance_db.Host) -> None:

@@ -233,6 +233,8 @@ class Divergence(Record, frozen=True):
         is_discarded: A user has asked for their deletion. This is final.
         is_retired: The instance has all of their data, so they are deleted while its member confirms that.
         group: The keys of the records that the same failover has left for all instances of a group, or none.
+        group_name: The name under which users see the records of that group in this project as one entry, or "".
+        stack: The instance's stack at the time, or "".
     """
 
     container: str
@@ -252,6 +254,8 @@ class Divergence(Record, frozen=True):
     is_discarded: bool = False
     is_retired: bool = False
     group: tuple[str, ...] = ()
+    group_name: str = ""
+    stack: str = ""
 
     @property
     def volume_ids(self) -> list[str]:

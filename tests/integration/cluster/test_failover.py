@@ -320,6 +320,8 @@ def check_diverged_data(api: Daemon, old: Daemon) -> None:
     assert not failover.diverged_data(api) and not old.get("/internal/unknown")
     [backup] = (old.directory / "backups" / name).glob("nightly.*")
     assert tarfile.is_tarfile(backup)
+    assert api.get(f"/1.0/instances/{name}")["status"] == "Stopped"
+    assert api.lxc("file", "pull", f"{name}/data/note", "-").stdout == b"diverged"
     api.lxc("start", name)
     assert api.lxc("exec", name, "--", "cat", "/root/note", "/data/note").stdout == b"diverged" * 2
     opened, original = (api.get(f"/1.0/instances/{one}")["expanded_config"] for one in (name, NAME))
@@ -352,7 +354,7 @@ def test_diverged_data_outlives_its_renamed_and_deleted_instance(cluster: Cluste
     assert failover.wait_protected(web, NAME)["standby"] == "m3"
     web.lxc("rename", NAME, "renamed")
     [copy] = failover.diverged_data(web)
-    assert copy["instance"] == "renamed"
+    assert copy["instances"] == ["renamed"]
     with pytest.raises(ApiError, match="m1 is offline"):
         web.post(f"/1.0/diverged-data/{copy['name']}", None)
     before = cluster.switch.bytes_transferred(1)

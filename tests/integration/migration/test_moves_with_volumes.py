@@ -678,12 +678,17 @@ def test_group_fails_over_from_one_moment_and_its_diverged_data_is_kept_whole(cl
     assert notes() == {"replicated"}
     within(30, "in order", lambda: group.read("back", "/shared/log").split() == ["boot-back", "boot-front"] * 2)
     cluster[1].start().wait_ready()
-    kept = {copy["instance"]: copy for copy in failover.wait_set_aside(api)}
-    assert {name: len(copy["volumes"]) for name, copy in kept.items()} == {"front": 1, "back": 0}
-    for name in ("back", "front"):
-        api.command("failover", "diverged", "open", kept[name]["name"])
-    api.lxc("start", kept["back"]["name"])
-    assert group.read(kept["back"]["name"], "/shared/note") == "diverged"
+    [copy] = failover.wait_set_aside(api)
+    assert (copy["instances"], len(copy["volumes"])) == (["back", "front"], 1)
+    assert api.command("failover", "list").stdout.decode().count(copy["name"]) == 1
+    api.command("failover", "diverged", "open", copy["name"])
+    assert not failover.diverged_data(api)
+    cluster[1].kill()
+    cluster[1].start().wait_ready()
+    assert [api.get(f"/1.0/instances/{name}")["status"] for name in copy["opens_as"]] == ["Stopped"] * 2
+    assert [group.read(name, "/shared/note") for name in copy["opens_as"]] == ["diverged"] * 2
+    api.lxc("start", copy["opens_as"][0])
+    group.write(copy["opens_as"][0], "/shared/note", "written in the copy")
     assert notes() == {"replicated"}
     failover.wait_for_voters(cluster)
 

@@ -71,7 +71,7 @@ ROW: dict[str, Any] = (
     | _fields("last_backup_at next_backup_at replica_taken_at", TIME)
     | _fields("address listen_address", ADDRESS)
     | _fields("size used added index replica_age", 1)
-    | _fields("volumes uncovered diverged copies permissions used_by ports changes events", [])
+    | _fields("instances opens_as volumes uncovered diverged copies permissions used_by ports changes events", [])
     | _fields("config identities devices", {})
     | _fields("damage certificate source", "")
     | {"id": FINGERPRINT, "identity": f"tls/{FINGERPRINT}", "authentication_method": "tls"}

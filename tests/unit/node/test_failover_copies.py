@@ -243,7 +243,7 @@ async def test_data_is_kept_if_a_later_failover_starts_an_older_copy(
     cluster.put(REPLICAS, "3", OLD, "one")
     cluster.fail_over(2, is_final=is_final, finishes=bool(copy))
     cluster.fail_over(3, copy=copy)
-    assert [entry.record.since for entry in copies.listed(cluster.view) if entry.member == 1] == [OLD.taken_at]
+    assert [entry.parts[0].record.since for entry in copies.listed(cluster.view) if entry.member == 1] == [OLD.taken_at]
     await first.set_aside()
     assert len(first.volumes) == 1
     assert [impact for impact, _message in first.findings()] == ["risk"]

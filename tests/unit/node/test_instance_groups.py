@@ -1,20 +1,23 @@
 """Which instances form a group, and what moves, protection and failovers make of it."""
 
+import time
 from unittest.mock import Mock
 
 import msgspec
 import pytest
 
 from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.failover import db, replica_db, status
+from lxdnode.node.failover import copies, db, replica_db, status
 from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.moves import volumes
 from lxdnode.node.records.failover import (
     DIVERGED,
     DIVERGENCES,
     TAKEOVERS,
+    Divergence,
     Handover,
 )
+from lxdnode.node.records.instance_keys import STACK
 from lxdnode.node.records.instances import INSTANCES
 from lxdnode.node.records.members import Member
 from lxdnode.node.records.projects import PROJECTS, Project
@@ -133,6 +136,35 @@ def test_failover_brings_a_volume_that_an_older_instance_on_the_new_member_names
     cluster.take_over(2)
     [(_key, takeover)] = cluster.view.all(TAKEOVERS)
     assert (takeover.instances, takeover.volume_ids) == (("a", "b"), ["a", "x", "b"])
+
+
+@pytest.mark.parametrize(("stack", "prefix"), [("", "a"), ("shop", "shop")])
+def test_diverged_data_of_a_group_is_one_entry_with_one_suffix(stack: str, prefix: str) -> None:
+    cluster = Database({"a": "x", "b": "x"}, "ab")
+
+    def set_stack(tx: Tx, name: str) -> None:
+        for id, record in list(tx.all(INSTANCES)):
+            tx.put(INSTANCES, id, msgspec.structs.replace(record, config=record.config | {STACK: name}))
+
+    def occupy_names_of_b(tx: Tx) -> None:
+        for second in range(3):
+            suffix = db.diverged_suffix(time.time() + second)
+            tx.put(DIVERGED, suffix, Divergence("other", "b", suffix), "3")
+
+    cluster.commit(lambda tx: set_stack(tx, stack))
+    cluster.commit(occupy_names_of_b)
+    cluster.replicate("ab", 2)
+    cluster.expire(1, {"a": 2, "b": 2})
+    cluster.take_over(2)
+    cluster.finish(2)
+    cluster.commit(lambda tx: set_stack(tx, "renamed"))
+    [entry] = copies.listed(cluster.view)
+    [suffix] = {part.record.suffix for part in entry.parts}
+    copy = copies.describe(cluster.view, entry, Mock(reachable=set))
+    assert (copy.name, copy.stack, copy.instances) == (prefix + suffix, stack, ["a", "b"])
+    assert (copy.opens_as, copy.volumes) == (["a" + suffix, "b" + suffix], ["x" + suffix])
+    cluster.commit(lambda tx: copies.discard(tx, copies.claim(tx, "default", entry.name)))
+    assert [record.is_discarded for _key, record in cluster.view.all(DIVERGENCES, "1")] == [True, True]
 
 
 def test_forced_failover_starts_the_diverged_data_of_all() -> None:

@@ -29,7 +29,7 @@ function Actions({ copy }: { copy: DataCopy }) {
         label="Open"
         name={`Open ${name}`}
         disabled={!!copy.problem}
-        done={`Opened ${name} as a stopped instance`}
+        done={`Opened ${copy.opens_as.join(", ") || name}. Nothing was started: see Files on an instance's page`}
         run={() => call("POST", url)}
       />
       <DialogAction
@@ -52,7 +52,7 @@ export function DivergedData() {
   if (!copies?.length) return null;
   return (
     <Section title="Diverged data">
-      <p>These instances lack writes from before a failover. Open the data as a stopped instance to recover them.</p>
+      <p>These instances lack writes from before a failover. Open the data as stopped instances to read their files.</p>
       <Table
         label="copies"
         rows={copies}
@@ -60,7 +60,7 @@ export function DivergedData() {
         id={(row) => `${row.project}/${row.name}`}
         columns={[
           { title: "Name", text: (row) => row.name },
-          { title: "Instance", text: (row) => row.instance },
+          { title: "Instances", text: (row) => row.instances.join(", ") },
           { title: "Project", text: (row) => row.project, minor: true },
           { title: "Holds", text: describeCopy },
         ]}

@@ -272,7 +272,7 @@ def _unlist(model: Model, entry: Diverged) -> None:
 
 
 def open_diverged(g: Generator) -> Operation:
-    """Open diverged data, look at the new instance and volumes, and delete them for good."""
+    """Open diverged data, look at the new instances and volumes, and delete them for good."""
     entry = _pick_diverged(g)
 
     is_examined = False
@@ -285,6 +285,12 @@ def open_diverged(g: Generator) -> Operation:
             present = (*(item.all_markers for item in opened), *(other.data for other in seen.diverged))
             if lacking := entry.data.difference(*present):
                 raise ApiError(f"neither the opened nor the listed data has {sorted(lacking)}", 0)
+            if opened and sorted(item.name for item in opened) != sorted(entry.items):
+                raise ApiError(f"the data was not opened as a whole: {[item.name for item in opened]}", 0)
+            if any(item.is_running for item in opened):
+                raise ApiError("opening the data has started an instance", 0)
+            if any(DIVERGED not in disk.volume for item in opened for disk in item.disks.values()):
+                raise ApiError("an opened instance attaches a live volume", 0)
             is_examined = True
         for item in opened:
             path = f"/1.0/trash/{item.entry}?project={item.project}" if item.is_trashed else url(item)
@@ -297,7 +303,7 @@ def open_diverged(g: Generator) -> Operation:
         [partial(_unlist, entry=entry)],
         members=[entry.member],
         is_alone=True,
-        borrows=1 + len(entry.volumes),
+        borrows=len(entry.items),
         after=examine_and_delete,
     )
 

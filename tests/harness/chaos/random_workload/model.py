@@ -73,12 +73,16 @@ class Tree(NamedTuple):
 
 
 class Diverged(NamedTuple):
-    """An entry in the list of diverged data, with the markers of the instance, its snapshots and its volumes."""
+    """An entry in the list of diverged data, with the markers of its instances, their snapshots and their volumes.
+
+    Attributes:
+        items: The names of the instances and volumes that it becomes when it is opened.
+    """
 
     project: str
     name: str
     member: str
-    volumes: tuple[str, ...]
+    items: tuple[str, ...]
     data: Markers
 
 

@@ -152,10 +152,13 @@ def _add_diverged(seen: Observation, entry: dict[str, Any]) -> None:
     # The snapshots of volumes are stored under IDs, so only the suffix shows that they are part of this failover.
     paths = [path for path, tree in seen.paths.items() if tree.member == entry["location"] and suffix in str(path)]
     seen.diverged_paths.update(paths)
-    names = {qualified_name(project, entry["name"]), *(f"{project}_{volume}" for volume in entry["volumes"])}
+    names = {qualified_name(project, name) for name in entry["opens_as"]}
+    names |= {f"{project}_{volume}" for volume in entry["volumes"]}
     own = (seen.paths[path].data for path in paths if {path.name, path.parent.name} & names)
     data = Markers().union(*own)
-    seen.diverged.append(Diverged(project, entry["name"], entry["location"], tuple(entry["volumes"]), data))
+    seen.diverged.append(
+        Diverged(project, entry["name"], entry["location"], (*entry["opens_as"], *entry["volumes"]), data)
+    )
 
 
 def list_items(api: Daemon) -> list[Item]:
