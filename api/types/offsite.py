@@ -107,7 +107,7 @@ class OffsiteRestorePost(msgspec.Struct):
         overwrite_volumes: Volumes, as POOL/NAME, that may be written although they serve other instances or are not
             those that were saved.
         keep_volumes: Attach the volumes that exist, instead of restoring them.
-        keep_addresses: Keep an instance's MAC and overlay addresses although it gets another `name`.
+        keep_addresses: Keep an instance's addresses, DNS aliases and stack although it gets another `name`.
         volume: Restore only this volume of an instance's backup, by its name or ID.
         volume_names: New names for volumes, by their IDs in the backup.
         path: Restore only this file or directory, into the existing instance or volume.

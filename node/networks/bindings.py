@@ -116,6 +116,7 @@ def follow(tx: Tx, id: str) -> None:
     instance = tx.get(INSTANCES, id)
     if instance and not instance.is_temporary and tx.peek.get(INSTANCES, id) is None:
         arrival = Binding(instance=id, project=instance.project, uuid=_uuid(tx, id))
+        _release_from_copy(tx, arrival)
         for network, record in bound_forwards(tx, _identity(arrival)):
             bindings = {
                 key: arrival if _identity(binding) == _identity(arrival) else binding
@@ -131,6 +132,16 @@ def follow(tx: Tx, id: str) -> None:
             tx.put(HOLDINGS, record.listen_address, holding)
         if destination != network or current != record:
             store(tx, destination, current)
+
+
+def _release_from_copy(tx: Tx, arrival: Binding) -> None:
+    """Keep forwards from a copy that has the ID of their missing instance, as a copy from the trash does."""
+    for network, record in bound_forwards(tx, arrival.instance):
+        bindings = dict(record.bindings)
+        for key, binding in record.bindings.items():
+            if binding.instance == arrival.instance and binding.uuid != arrival.uuid:
+                bindings[key] = replace(binding, instance="")
+        store(tx, network, replace(record, bindings=bindings))
 
 
 def _refreshed(tx: Tx, network: str, record: Forward) -> Forward:

@@ -167,11 +167,15 @@ def _workload(view: View, node: Node, project: str, request: CreateRequest) -> p
     names = origin.profiles if request.profiles is None else request.profiles
     ids = validation.profile_ids(view, project, [DEFAULT_PROFILE] if names is None else names)
     size = instance_types.limits(request.instance_type) if request.instance_type else {}
-    config, devices = apply_profiles(
-        [profile for id in ids if (profile := view.get(PROFILES, id))],
-        origin.config | size | request.config,
-        origin.devices | request.devices,
+    own = db.InstanceSpec(
+        request.name,
+        project=project,
+        config=origin.config | size | request.config,
+        devices=origin.devices | request.devices,
     )
+    own = _without_identity(view, own, origin, request)  # A copy does not have to be with the stack of its source.
+    profiles = [profile for id in ids if (profile := view.get(PROFILES, id))]
+    config, devices = apply_profiles(profiles, own.config, own.devices)
     # The architecture of a remote image's alias depends on the member.
     architecture = origin.architecture or ("" if request.source.type == "image" else request.architecture)
     architecture = architecture or node.settings.in_project(project, DEFAULT_ARCHITECTURE)
@@ -218,8 +222,7 @@ def resolve_request(
         else (origin.config, origin.devices),
         is_new=request.source.type in ("image", "none"),
     )
-    if not wanted.is_new:
-        wanted = _without_identity(view, wanted, origin, request)
+    wanted = _without_identity(view, wanted, origin, request)
     is_new_vm = wanted.type != CONTAINER and wanted.is_new
     if is_new_vm and node.settings.flag(VM_STATEFUL) and STATEFUL not in _workload(view, node, project, request).config:
         wanted = replace(wanted, config={**wanted.config, STATEFUL: "true"})
@@ -234,6 +237,8 @@ def _without_identity(
     `lxc` repeats the settings of the source in its request. It includes the UUID and the generated MAC addresses only
     for a move or a refresh.
     """
+    if request.source.type not in ("copy", "migration"):
+        return wanted
     source_uuid = request.config.get(volatile.UUID, "")
     original = None
     if request.source.type == "copy":

@@ -840,14 +840,15 @@ def test_restore_spares_the_volumes_of_other_instances(cluster: Cluster) -> None
         server.post(f"{BACKUPS}/{id}/restore", named | {"plan": agreed})
     assert precious.exists()
     server.lxc("storage", "volume", "attach", "fast", "copy-rows", "one", "/later")
-    server.lxc("config", "set", "one", "backups.schedule=@never")
+    server.lxc("config", "set", "one", "backups.schedule=@never", "snapshots.schedule=@weekly")
     plan = server.post(f"{BACKUPS}/{id}/restore", named | {"no_snapshot": True})["metadata"]["plan"]
     assert [change["warnings"] for change in plan] == [
-        ["Volume fast/copy-rows is detached, and keeps its data", "backups.schedule is unset"],
+        ["Volume fast/copy-rows is detached, and keeps its data", "snapshots.schedule is unset"],
         ["It is another volume than the one that was saved"],
         [],
     ]
     assert not precious.exists()
+    assert server.get("/1.0/instances/one")["config"]["backups.schedule"] == "@never"
     assert server.get("/1.0/instances/one/snapshots") == []
     remove(server, "one two copy", "rows media copy-rows copy-media")
 

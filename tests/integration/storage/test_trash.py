@@ -126,9 +126,10 @@ def test_one_command_restores_an_instance_with_its_snapshots_and_volume(api: Dae
     assert trash(cluster[3], "restore web back") == "Restored its volume data\nRestored back in project default\n"
     after = api.get("/1.0/instances/back")
     assert (after["devices"], after["created_at"]) == (before["devices"], before["created_at"])
-    for key in ("user.role", "volatile.eth0.hwaddr", "volatile.uuid", "volatile.base_image"):
+    for key in ("user.role", "volatile.base_image"):
         assert after["config"][key] == before["config"][key]
-    assert after["config"]["volatile.idmap.base"] != before["config"]["volatile.idmap.base"]
+    for key in ("volatile.eth0.hwaddr", "volatile.uuid", "volatile.idmap.base"):
+        assert after["config"][key] != before["config"][key]
     lxc(api, "default", "start back")
     assert run("back", "echo more | tee -a /state/file >> /srv/db/table; cat /state/file /srv/db/table").split() == [
         *("new", "more", "row", "more")

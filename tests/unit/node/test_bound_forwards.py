@@ -117,6 +117,15 @@ def test_restored_instance_gets_its_address_back(site: Site, id: str) -> None:
     assert site.web.instance == "web"
 
 
+def test_copy_with_the_id_of_the_missing_instance_does_not_get_its_address(site: Site) -> None:
+    original = expand(site.view, "web").local
+    site.delete("web")
+    site.create("web", "copy", is_new=False)
+    assert site.web.address == ""
+    site.create("restored", "web", config=original, is_new=False)
+    assert site.web == Target(site.port("restored").ipv4, "web")
+
+
 def test_address_stays_in_its_project(site: Site) -> None:
     site.add_network("net", {"ipv4.address": "10.9.0.1/24", "ipv6.address": "none"}, "p")
     site.set_profile(nic(), "p")
