@@ -194,8 +194,10 @@ def _is_requested(tx: Tx, edited: set[str], instance: Expanded, device: str, err
     if tx.is_mandatory:
         return False
     if tx.peek.get(INSTANCES, instance.id) is None:
-        # As in LXD, a copy may have the static addresses of its original. It cannot start with them.
-        return not isinstance(error, AlreadyExists) or instance.local.get("volatile.apply_template") == "create"
+        # A restored instance may have a static address that is taken by now, and a copy one from a profile. Neither
+        # can start with that address.
+        is_new = instance.id not in tx.recalled and instance.local.get("volatile.apply_template") == "create"
+        return is_new or not isinstance(error, AlreadyExists)
     old = expand(tx.peek, instance.id)
     nic = instance.devices[device]
     is_changed = old.project != instance.project or old.devices.get(device) != nic

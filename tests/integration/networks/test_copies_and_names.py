@@ -5,8 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.daemons import Daemon, within
+from tests.harness.daemons import ApiError, Daemon, within
 from tests.harness.projects import delete_containers
+from tests.harness.restricted import Client
 
 
 @pytest.fixture(params=["overlay", pytest.param("bridge", marks=pytest.mark.release)])
@@ -18,11 +19,11 @@ def api(server: Daemon, fingerprint: str, request: pytest.FixtureRequest) -> Ite
     server.lxc("config", "set", "trash.retention=1d")
     for name in ("app", "store"):
         server.lxc("init", fingerprint, name, "--network=names")
-    server.lxc("config", "device", "set", "app", "eth0", "ipv4.address=10.77.0.8")
-    server.lxc("config", "device", "set", "store", "eth0", "ipv4.address=10.77.0.9", "dns.aliases=db")
+    server.lxc("config", "device", "set", "app", "eth0", "ipv4.address=10.77.0.88")
+    server.lxc("config", "device", "set", "store", "eth0", "ipv4.address=10.77.0.99", "dns.aliases=db")
     server.lxc("config", "set", "store", "stack.name=shop")
     server.lxc("start", "app")
-    server.lxc("exec", "app", "--", "sh", "-c", "ip address replace 10.77.0.8/24 dev eth0; ip link set eth0 up")
+    server.lxc("exec", "app", "--", "sh", "-c", "ip address replace 10.77.0.88/24 dev eth0; ip link set eth0 up")
     yield server
     server.lxc("config", "set", "trash.retention=0d")
     delete_containers(server, "default")
@@ -61,7 +62,31 @@ def test_no_copy_gets_the_alias_or_the_stack(api: Daemon, tmp_path: Path) -> Non
         assert all(copy["config"][key] != original[key] for key in ("volatile.uuid", "volatile.eth0.hwaddr")), name
     api.lxc("import", export)
     assert api.get("/1.0/instances/store")["stack"] == "shop"
-    wait_for(api, "db", "10.77.0.9")
+    wait_for(api, "db", "10.77.0.99")
+
+
+def test_editor_shares_an_alias_only_with_instances_that_it_may_edit(api: Daemon, tmp_path: Path) -> None:
+    client = Client.generate(tmp_path / "client")
+
+    def share(*editable: str) -> None:
+        urls = (f"/1.0/instances/{name}" for name in editable)
+        rights = [{"entity_type": "instance", "url": url, "entitlement": "can_edit"} for url in urls]
+        api.patch("/1.0/auth/groups/editors", {"permissions": rights})
+        nic = api.get("/1.0/instances/app")["devices"]["eth0"] | {"dns.aliases": "db"}
+        client.call(api, "PATCH", "/1.0/instances/app", {"devices": {"eth0": nic}})
+
+    api.lxc("config", "set", "core.https_address", api.address)
+    api.post("/1.0/auth/groups", {"name": "editors"})
+    api.post("/1.0/auth/identities/tls", {"name": "dev", "certificate": client.pem, "groups": ["editors"]})
+    with pytest.raises(ApiError, match='belongs to instance "store"'):
+        share("app")
+    api.lxc("config", "set", "app", "stack.name=shop")
+    with pytest.raises(ApiError, match='sharing the DNS alias "db" needs can_edit'):
+        share("app")
+    share("app", "store")
+    wait_for(api, "db", "10.77.0.88", "10.77.0.99")
+    api.delete("/1.0/auth/identities/tls/dev")
+    api.delete("/1.0/auth/groups/editors")
 
 
 def test_restored_alias_is_inactive_and_reported_while_it_is_taken(api: Daemon) -> None:
@@ -72,9 +97,9 @@ def test_restored_alias_is_inactive_and_reported_while_it_is_taken(api: Daemon) 
     api.lxc("config", "device", "set", "app", "eth0", "dns.aliases=db")
     api.command("trash", "restore", "store")
     api.lxc("start", "store")
-    wait_for(api, "db", "10.77.0.8")
+    wait_for(api, "db", "10.77.0.88")
     within(30, "the status reports the alias", lambda: 'belongs to instance "app"' in " ".join(warnings().split()))
     api.lxc("config", "device", "unset", "app", "eth0", "dns.aliases")
     api.lxc("restart", "--force", "store")
-    wait_for(api, "db", "10.77.0.9")
+    wait_for(api, "db", "10.77.0.99")
     within(30, "the warning has ended", lambda: "DNS alias" not in warnings())

@@ -6,7 +6,9 @@ import msgspec
 import pytest
 
 from lxdnode.api.types.instances import InstancesPost
+from lxdnode.node.errors import AlreadyExists
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances.addresses import ports
 from lxdnode.node.instances.config import identity
 from lxdnode.node.instances.lifecycle import creation
 from lxdnode.node.profiles import db as profile_db
@@ -108,6 +110,12 @@ def test_restore_beside_the_renamed_original_is_a_copy(db: Database) -> None:
     db.transact(lambda tx: instance_db.rename(tx, "a", "renamed"))
     db.create("b", "a", config=original.local, devices=original.record.devices, is_new=False, is_restored=True)
     assert_is_harmless(db, "b", original.local)
+
+
+def test_restore_is_not_refused_because_its_static_address_is_taken(db: Database) -> None:
+    db.create("b", devices=nic(NAMED), is_new=False, is_restored=True)
+    with pytest.raises(AlreadyExists, match="already defined on another NIC, of a"):
+        db.transact(lambda tx: ports.require_all(tx, "b"))
 
 
 def test_snapshot_that_came_with_a_copy_does_not_make_it_the_original(db: Database) -> None:
