@@ -223,7 +223,7 @@ class SharedPools:
             if disk.member == member:
                 await self._reactivate(disk.volume)
             else:
-                await self._acquire(self._node.store.view().get_by_name(POOLS, disk.pool)[0], disk.member, disk.volume)
+                await self._acquire(self._node.store.view().get_by_name(POOLS, disk.pool)[0], disk.volume)
 
     async def _reactivate(self, id: str) -> None:
         """Reactivate a shared custom volume that this member released but still owns.
@@ -240,13 +240,16 @@ class SharedPools:
             for vol in reversed(volumes_db.with_snapshots(view, id, volume)):
                 await driver.activate(vol)
 
-    async def _acquire(self, pool_id: str, owner: int, id: str) -> None:
+    async def _acquire(self, pool_id: str, id: str) -> None:
         def take(tx: Tx) -> None:
             if (current := volumes_db.get(tx, pool_id, id)).phase == "deleting":
                 raise NodeError(f'Storage volume "{current.name}" has been moved or deleted: try again')
             volumes_db.change_member(tx, pool_id, id, self._node.member)
 
         async with locking.hold(self._node, id, Action.MOVE):
+            owner = volumes_db.locate(self._node.store.view(), id)[1].member
+            if owner == self._node.member:  # Another instance that attaches the volume has started at the same time.
+                return
             if owner in self._node.members.reachable():
                 response = await self._node.peers.request(owner, "POST", f"/internal/volumes/{id}/release")
                 response.metadata()
