@@ -250,6 +250,18 @@ def test_files_of_an_instance_are_uploaded_and_downloaded(
     assert member.get("/1.0/instances/web/backups") == []
 
 
+@pytest.mark.release
+def test_volume_of_a_stopped_container_is_browsed(ui: Ui, member: Daemon, cluster_fingerprint: str) -> None:
+    member.post(f"{VOLUMES}?target=m2", {"name": "old"})
+    disk = {"type": "disk", "pool": "default", "source": "old", "path": "/uploads"}
+    create(member, "default", "web", cluster_fingerprint, "m2", devices={"old": disk}, start=True)
+    write_note(member, "default", "web", "kept", "/uploads/invoice")
+    member.put("/1.0/instances/web/state", {"action": "stop", "force": True})
+    ui.go("/instances/web/files")
+    ui.link("uploads").click()
+    assert download(ui, "invoice") == b"kept"
+
+
 def test_file_is_restored_by_browsing_a_backup(
     ui: Ui, member: Daemon, cluster_fingerprint: str, tmp_path: Path
 ) -> None:

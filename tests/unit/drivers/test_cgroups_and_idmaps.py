@@ -251,3 +251,12 @@ def test_leftover_is_removed_from_the_cgroup_of_init(
     monkeypatch.setattr(cgroup, "_INIT_CGROUPS", tmp_path / "init")
     cgroup.remove(Layout({"memory": tmp_path / "memory"}, None, frozenset()), ["payload"])
     assert not leftover.exists()
+
+
+@pytest.mark.parametrize("new", [(), idmap.Range(200_000, 65536).full_map()], ids=["unshifted", "shifted"])
+@pytest.mark.parametrize("number", [0, 999, 1000, 1001, 65535])
+def test_map_between_two_shifts_keeps_the_owner_that_a_container_sees(new: idmap.IdMap, number: int) -> None:
+    old = idmap.insert(idmap.Range(100_000, 65536).full_map(), idmap.parse_raw("uid 5 1000"))
+    on_disk = idmap.to_host(old, number, number)
+    shown = idmap.to_host(idmap.between(old, new), *on_disk)
+    assert idmap.to_container(new, *shown) == (number, number)
