@@ -240,7 +240,7 @@ class _Daemon:
         configuration, endpoints = Configuration(node, listener, storage.daemon_storage), Endpoints(node, listener)
         notifier = Notifier(node)
         recovery = Recovery(node, sessions, resources)
-        offsite = Offsite(node, storage, instances, images, recovery)
+        offsite = Offsite(node, storage, networks, instances, images, recovery)
         external_addresses = ExternalAddresses(node, instances.lease)
         warnings = Warnings(
             RunningDaemon(

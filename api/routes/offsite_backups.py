@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from datetime import datetime
 from functools import partial
 
@@ -33,7 +34,7 @@ from lxdnode.node.instances.placement import placement
 from lxdnode.node.machinery.timeutil import optional_datetime, to_datetime
 from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members.db import members, name_of
-from lxdnode.node.offsite_backups import browse, catalog, coverage, restore_test
+from lxdnode.node.offsite_backups import browse, catalog, coverage, restore_test, stack_copy
 from lxdnode.node.offsite_backups.catalog import Found
 from lxdnode.node.offsite_backups.coverage import Coverage, Subject
 from lxdnode.node.offsite_backups.jobs import PROGRESS, check_not_paused
@@ -42,6 +43,7 @@ from lxdnode.node.offsite_backups.restore_plan import RestoreOptions
 from lxdnode.node.operations.operations import Operation, Run
 from lxdnode.node.operations.visibility import shows_output, without_secrets
 from lxdnode.node.projects import restrictions
+from lxdnode.node.records import stacks
 from lxdnode.node.records.instance_keys import PLACEMENT_GROUP
 from lxdnode.node.records.instances import INSTANCES, expand, expanded_value
 from lxdnode.node.records.offsite_backups import TARGETS, VolumeRef, is_paused, stored_id
@@ -70,7 +72,7 @@ async def show_status(request: ApiRequest) -> Response:
         async for one in scan
         if _includes(request, one.subject.project, one.subject.kind)
     ]
-    subjects.sort(key=lambda one: (one.project, one.kind, one.name, one.target))
+    subjects.sort(key=lambda one: (one.project, one.kind, one.stack or one.name, one.name, one.target))
     return sync(BackupStatus(is_paused(view), subjects))
 
 
@@ -78,7 +80,7 @@ async def show_status(request: ApiRequest) -> Response:
 async def list_backups(request: ApiRequest) -> Response:
     """List off-site backups, newest first, as URLs or, with `recursion`, as objects.
 
-    `name` selects those of one object. A volume can also be given as POOL/VOLUME.
+    `name` selects those of one object or stack. A volume can also be given as POOL/VOLUME.
     """
     view = await request.view()
     name = request.query.get("name", "")
@@ -89,7 +91,7 @@ async def list_backups(request: ApiRequest) -> Response:
                 volumes = (
                     prefix + catalog.volume_name(view, one) for one in backup.volumes for prefix in ("", f"{one.pool}/")
                 )
-                if not name or name == catalog.name_of(view, series) or name in volumes:
+                if name in ("", backup.stack, catalog.name_of(view, series)) or name in volumes:
                     found.append(Found(series, backup))
     found.sort(key=lambda one: one.order, reverse=True)
     return sync_list(
@@ -146,7 +148,7 @@ async def delete_backup(request: ApiRequest) -> Response:
 
 @blueprint.api_route("POST", f"{_ONE}/restore", permission=Permission.OFFSITE, body=OffsiteRestorePost)
 async def restore_backup(request: ApiRequest) -> Response:
-    """Restore an instance with its group and volumes, one volume, single files or an image, on the member `target`.
+    """Restore a stack, an instance with its volumes, one volume, single files or an image, on the member `target`.
 
     The default is the member that has what is replaced or kept, and otherwise the one that made the backup. The
     operation's metadata gets `plan`, as in the request, and `snapshot`, the name under which the overwritten is kept.
@@ -164,7 +166,11 @@ async def restore_backup(request: ApiRequest) -> Response:
         raise Invalid("An image is restored as it was. Only its project can be chosen")
     if body.no_snapshot and not body.replace:
         raise Invalid("Only a restore with --replace takes a snapshot. Leave out --no-snapshot")
+    if body.start and not body.stack:
+        raise Invalid('Only a whole stack is started by its restore. Leave out --start, and use "lxc start"')
     options = _options(request, view, found, project, body)
+    if body.stack:
+        options = _for_stack(request, view, found, options, body)
     member = _choose_member(request, view, found, options, is_in_place=body.replace or bool(body.path))
     if member != request.node.member:
         return forward(request, member)
@@ -347,8 +353,14 @@ def _options(request: ApiRequest, view: View, found: Found, project: str, body: 
     else:
         names = {id: prefix + name for id, name in names.items()}
     others = catalog.others_in(view, found) if is_instance and not body.keep_volumes else {}
+    is_in_own_stack = found.backup.stack and not is_copy and project == catalog.project_of(view, found.series)
     return RestoreOptions(
         project=project,
+        rest_of_stack=_names_in_stack(view, found, project) if is_in_own_stack else (),
+        may_create_networks=_may_manage_networks(
+            request, project, Entitlement.CREATE_NETWORKS, Entitlement.CREATE_ACLS
+        ),
+        may_edit_networks=_may_manage_networks(request, project, Entitlement.EDIT_NETWORKS),
         other_names={id: prefix + name for id, name in others.items()},
         name=body.name or present if is_instance else "",
         pool=body.pool,
@@ -371,6 +383,52 @@ def _options(request: ApiRequest, view: View, found: Found, project: str, body: 
     )
 
 
+def _may_manage_networks(request: ApiRequest, project: str, *entitlements: Entitlement) -> bool:
+    """Return whether a client has entitlements for a project's networks. All projects share those of `default`."""
+    is_allowed = project != DEFAULT_PROJECT and all(request.may(entitlement, project) for entitlement in entitlements)
+    return is_allowed or request.caller.is_admin
+
+
+def _names_in_stack(view: View, found: Found, project: str) -> set[str]:
+    """Return the names of the instances that a backup's stack had then, or has now."""
+    ids = {instance.id for instance in found.backup.group if instance.stack == found.backup.stack}
+    saved = {name for id, name in catalog.others_in(view, found).items() if id in ids}
+    return saved | {record.name for record in stacks.instances(view, project, found.backup.stack).values()}
+
+
+def _for_stack(
+    request: ApiRequest, view: View, found: Found, options: RestoreOptions, body: OffsiteRestorePost
+) -> RestoreOptions:
+    """Return the options for the restore of the whole stack that a backup has, given those for its instance."""
+    saved = found.backup.stack
+    if not saved:
+        raise Invalid(f"Backup {found.backup.id} is not that of a stack. Leave out --stack")
+    if body.volume or body.path:
+        raise Invalid("A file or a volume is restored from one service of a stack. Name that instance or volume")
+    stack = body.name or saved
+    origin = catalog.project_of(view, found.series)
+    is_copy = stack != saved or (options.project != origin and bool(stacks.instance_ids(view, origin, saved)))
+    if is_copy and (body.keep_volumes or body.keep_addresses):
+        raise Invalid("The copy of a stack shares no volume and no address with the original. Leave out --keep-volumes")
+    start = not is_copy if body.start is None else body.start
+    if start or body.replace:
+        request.require(Entitlement.CHANGE_STATE, options.project)
+    rename = partial(stack_copy.renamed, stack=saved, new=stack)
+    volumes = {volume.id: rename(catalog.volume_name(view, volume)) for volume in found.backup.volumes}
+    return replace(
+        options,
+        stack=stack,
+        start=start,
+        rest_of_stack=(),
+        name=rename(catalog.name_of(view, found.series)),
+        other_names={id: rename(name) for id, name in catalog.others_in(view, found).items()},
+        is_copy=is_copy,
+        keep_addresses=not is_copy,
+        volume_names=volumes | body.volume_names,
+        volume_prefix=f"{stack}-" if stack != saved else "",
+    )
+
+
 def _choose_member(request: ApiRequest, view: View, found: Found, options: RestoreOptions, *, is_in_place: bool) -> int:
     node = request.node
     instance = view.get(INSTANCES, found.series.subject)
@@ -384,6 +442,11 @@ def _choose_member(request: ApiRequest, view: View, found: Found, options: Resto
         if target and not placement.is_in_target(view, owner, target):
             raise Invalid(f'Instance "{options.name}" is not on {target}. Leave out --target, or use --name')
         return owner
+    stack = options.stack or (found.backup.stack if options.name and options.keep_addresses else "")
+    if stack and (home := stacks.member_of(view, options.project, stack)) is not None:
+        if target and not placement.is_in_target(view, home, target):
+            raise Invalid(f'Stack "{stack}" is not on {target}. Leave out --target, or use --name')
+        return home
     if request.caller.member is not None:
         return node.member  # The forwarding member has chosen.
     if target:
@@ -391,7 +454,13 @@ def _choose_member(request: ApiRequest, view: View, found: Found, options: Resto
             restrictions.check_action(view, options.project, restrictions.TARGET)
         return placement.resolve_target(view, node, workload, target)
     original = next((member.number for member in members(view) if member.name == found.backup.location), 0)
-    holders = {_volume_holder(request, view, one, options, original) for one in found.backup.volumes} - {None}
+    # A stack fetches its volumes in a shared pool from whichever members hold them.
+    volumes = [
+        volume
+        for volume in found.backup.volumes
+        if not (options.stack and disks.by_name(view, options.project, original, volume.pool, volume.name).is_shared)
+    ]
+    holders = {_volume_holder(request, view, volume, options, original) for volume in volumes} - {None}
     if len(holders) > 1:
         names = " and ".join(sorted(name_of(view, member) for member in holders if member))
         raise Invalid(f"The volumes of this backup are now on {names}. Move them to one member, or use --name")
@@ -443,6 +512,7 @@ def _render(request: ApiRequest, view: View, found: Found) -> OffsiteBackup:
         volumes=[_render_volume(view, volume, backup.location) for volume in backup.volumes],
         status=catalog.condition(view, found),
         group=sorted(catalog.others_in(view, found).values()),
+        stack=backup.stack,
     )
 
 
@@ -473,4 +543,5 @@ def _render_coverage(view: View, state: Coverage, grants: Grants) -> BackupSubje
         operation=state.job.operation if state.job else "",
         uncovered=list(subject.uncovered),
         group=sorted(name for id, name in subject.group.items() if id != subject.id),
+        stack=subject.stack,
     )

@@ -70,6 +70,7 @@ class OffsiteBackup(msgspec.Struct):
         location: The member that had the object.
         added: The size of the data that was new to the repository. It is 0 for restricted clients.
         group: The other instances in the backup. Each lists it too, with another suffix in its `id`.
+        stack: The stack that the instance was in, or "". The backup has that whole stack.
     """
 
     id: str
@@ -85,6 +86,7 @@ class OffsiteBackup(msgspec.Struct):
     volumes: list[BackupVolume]
     status: Condition
     group: list[str]
+    stack: str
 
 
 class OffsiteBackupsPost(msgspec.Struct):
@@ -99,9 +101,12 @@ class OffsiteBackupsPost(msgspec.Struct):
 class OffsiteRestorePost(msgspec.Struct):
     """A request to restore a backup. By default, everything gets its last name, and its saved project and pool.
 
-    The other instances of a group are restored too, unless `keep_volumes`, `volume` or `path` is given.
+    The instances that share its volumes are restored too, unless `keep_volumes`, `volume` or `path` is given.
 
     Attributes:
+        stack: Restore the instance's whole stack, with its networks and its address. `name` is then that of the stack,
+            and another name gives a copy that is cut off from the original. `replace` stops the stack by itself.
+        start: Whether to start the instances of the stack that were running. By default, only a copy is not started.
         replace: Overwrite an existing, stopped instance and its volumes, or an unused volume.
         no_snapshot: Do not keep what `replace` overwrites as a snapshot for seven days.
         overwrite_volumes: Volumes, as POOL/NAME, that may be written although they serve other instances or are not
@@ -117,6 +122,8 @@ class OffsiteRestorePost(msgspec.Struct):
     """
 
     name: str = ""
+    stack: bool = False
+    start: bool | None = None
     project: str = ""
     pool: str = ""
     replace: bool = False
@@ -145,7 +152,8 @@ class BackupSubject(msgspec.Struct):
     Attributes:
         operation: The URL of a running backup, or "".
         uncovered: Describes the data of an instance that no backup covers, such as directories of the host.
-        group: The other instances that are backed up with it, because they share volumes.
+        group: The other instances that are backed up with it, because they are in its stack or share volumes.
+        stack: The name of an instance's stack, or "".
     """
 
     kind: Kind
@@ -163,6 +171,7 @@ class BackupSubject(msgspec.Struct):
     operation: str
     uncovered: list[str]
     group: list[str]
+    stack: str
 
 
 class BackupStatus(msgspec.Struct):

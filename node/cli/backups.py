@@ -22,6 +22,8 @@ _ACTIONS = {
     "overwrite": "Overwrite",
     "attach": "Attach the existing",
     "create-empty": "Create an empty",
+    "stop": "Stop",
+    "skip": "Do not restore the",
 }
 _some_project = click.option("--project", help="Only this project, instead of all.")
 _backup_option = click.option("--backup", "id", metavar="ID", help="The backup to use, instead of the newest.")
@@ -30,7 +32,7 @@ _from_option = click.option("--from", "source", metavar="TARGET", help="Use only
 
 @click.group(commands=[target, recover])
 def backup() -> None:
-    """Back up instances, volumes, images and the configuration to other sites, and restore them.
+    """Back up stacks, instances, volumes, images and the configuration to other sites, and restore them.
 
     Two commands protect everything: `lxd-node backup target add` and `lxc config set backups.schedule @daily`.
     """
@@ -46,6 +48,11 @@ def _label(row: dict[str, Any]) -> str:
     )
 
 
+def _whole_label(row: dict[str, Any]) -> str:
+    """Name what is backed up with an object: its stack, or else the object itself."""
+    return _label(row | {"kind": "stack", "name": row["stack"]} if row.get("stack") else row)
+
+
 @backup.command()
 @directory_option
 @format_option
@@ -59,12 +66,15 @@ def status(directory: str | None, style: str, project: str | None) -> None:
     rows = rows["subjects"]
     columns = ("project", "kind", "name", "target", "schedule", "status", "last_backup_at", "next_backup_at")
     show(rows, columns, style)
+    for row in rows:
+        if row["status"] == "OK" and row["message"]:
+            click.echo(f"Note: {_label(row)}: {escape_unprintable(row['message'])}", err=True)
     for line in dict.fromkeys(f"{_label(row)} uses {data}" for row in rows for data in row["uncovered"]):
         click.echo(f"Not in any backup: {escape_unprintable(line)}", err=True)
     problems: dict[str, list[str]] = {}
     for row in rows:
         if row["status"] not in _PROTECTED:
-            problems.setdefault(row["message"], []).append(_label(row))
+            problems.setdefault(row["message"], []).append(_whole_label(row))
     for message, labels in problems.items():
         click.echo(f"{', '.join(dict.fromkeys(labels))}: {escape_unprintable(message)}", err=True)
     if problems:
@@ -78,10 +88,10 @@ def status(directory: str | None, style: str, project: str | None) -> None:
 @click.option("--target", "member", default="", help="The member that has the named volumes.")
 @click.argument("names", nargs=-1)
 def run(directory: str | None, project: str | None, destination: str, member: str, names: tuple[str, ...]) -> None:
-    """Back up everything that has not opted out now, or only NAMES: instances, POOL/VOLUME or `configuration`.
+    """Back up everything that has not opted out now, or only NAMES.
 
-    Instances that share a volume are backed up together. NAMES are in the current project of lxc, unless --project is
-    given.
+    A name is that of a stack or an instance, POOL/VOLUME, or `configuration`. The instances of a stack, and instances
+    that share a volume, are backed up together. NAMES are in the current project of lxc, unless --project is given.
     """
     client = Client(state_directory(directory))
     if names:
@@ -109,17 +119,24 @@ def _once_per_group(subjects: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Drop each instance that is backed up with an earlier one."""
     covered = set[tuple[str, str]]()
     chosen = []
-    for one in subjects:
-        if one["kind"] != "instance" or (one["project"], one["name"]) not in covered:
-            chosen.append(one)
-            covered.update((one["project"], name) for name in one["group"])
+    for subject in subjects:
+        project = subject["project"]
+        names = {(project, subject["name"]), (project, _whole_label(subject))}
+        if subject["kind"] != "instance" or covered.isdisjoint(names):
+            chosen.append(subject)
+            covered.update((project, name) for name in (*subject["group"], _whole_label(subject)))
     return chosen
 
 
 def _named_subjects(client: Client, names: tuple[str, ...], project: str, member: str) -> list[dict[str, Any]]:
-    rows = client.request("GET", f"/1.0/backup-status?{urlencode(_scope(project))}")["subjects"] if names[1:] else []
-    groups = {row["name"]: row["group"] for row in rows if row["kind"] == "instance"}
-    return [_named_subject(client, one, project) | {"location": member, "group": groups.get(one, [])} for one in names]
+    rows = client.request("GET", f"/1.0/backup-status?{urlencode(_scope(project))}")["subjects"]
+    instances = {row["name"]: row for row in rows if row["kind"] == "instance"}
+    stacks = {row["stack"]: row for row in reversed(instances.values()) if row["stack"]}
+    subjects = []
+    for name in names:
+        found = [row for row in (instances.get(name), stacks.get(name)) if row]
+        subjects += found or [_named_subject(client, name, project) | {"location": member, "group": []}]
+    return subjects
 
 
 def _with_group(names: list[str]) -> str:
@@ -141,7 +158,7 @@ def _back_up(client: Client, subjects: list[dict[str, Any]], destination: str, i
     def report(subject: dict[str, Any], error: ApiError) -> None:
         nonlocal failures
         failures += 1
-        click.echo(f"Error: cannot back up {_label(subject)}: {escape_unprintable(str(error))}", err=True)
+        click.echo(f"Error: cannot back up {_whole_label(subject)}: {escape_unprintable(str(error))}", err=True)
 
     for subject in subjects:
         query = {"project": subject["project"] or "default"}
@@ -154,8 +171,9 @@ def _back_up(client: Client, subjects: list[dict[str, Any]], destination: str, i
             report(subject, error)
     for operation, subject in started.items():
         try:
-            done = follow(client, f"backing up {_label(subject)}", operation)
-            click.echo(f"Backed up {_label(subject)}{_with_group(done['group'])} as {', '.join(done['backups'])}")
+            done = follow(client, f"backing up {_whole_label(subject)}", operation)
+            others = sorted([subject["name"], *done["group"]]) if subject.get("stack") else done["group"]
+            click.echo(f"Backed up {_whole_label(subject)}{_with_group(others)} as {', '.join(done['backups'])}")
         except ApiError as error:
             report(subject, error)
     return failures
@@ -172,9 +190,11 @@ def _list(client: Client, project: str | None, name: str) -> list[dict[str, Any]
 @_some_project
 @click.argument("name", default="")
 def list_backups(directory: str | None, style: str, project: str | None, name: str) -> None:
-    """List the backups, newest first, or only those of NAME: an instance, an image or [POOL/]VOLUME."""
+    """List the backups, newest first, or only those of NAME: a stack, an instance, an image or [POOL/]VOLUME."""
     rows = _list(Client(state_directory(directory)), None, name)
     rows = [row for row in rows if project in (None, row["project"])]  # The project may no longer exist.
+    if style == "table":
+        rows = _once_per_stack(rows)
     if style in ("table", "csv"):
         for row in rows:
             row["volumes"] = " ".join(f"{one['pool']}/{one['name']}" for one in row["volumes"])
@@ -197,14 +217,39 @@ def list_backups(directory: str | None, style: str, project: str | None, name: s
     show(rows, columns, style)
 
 
+def _once_per_stack(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Merge the rows that the instances of a stack have for one backup into a row for the stack."""
+    merged: dict[tuple[str, str], dict[str, Any]] = {}
+    for row in rows:
+        if row["stack"]:
+            id = row["id"].partition("-")[0]
+            group = sorted([row["name"], *row["group"]])
+            whole = {"id": id, "kind": "stack", "name": row["stack"], "stack": "", "group": group}
+            merged.setdefault((id, row["stack"]), row | whole)
+        else:
+            merged[row["id"], ""] = row
+    return list(merged.values())
+
+
 def _choose(
-    client: Client, project: str, name: str, id: str | None, source: str | None, member: str | None = None
+    client: Client,
+    project: str,
+    name: str,
+    id: str | None,
+    source: str | None,
+    member: str | None = None,
+    *,
+    only_stack: bool = False,
 ) -> tuple[dict[str, Any], str]:
-    """Return the newest backup of an instance, image or POOL/VOLUME, and the ID of the volume to take from it or "".
+    """Return the newest backup of a stack, instance, image or POOL/VOLUME, and the ID of the volume to take or "".
+
+    The backup of a stack is that of any of its instances, with the kind `stack`.
 
     Args:
         member: Of several members' volumes with that name, choose this one's.
+        only_stack: Choose the stack even if an instance has the same name.
     """
+    of_stack = None
     pool, _, own = name.rpartition("/")
     newest: dict[str, tuple[dict[str, Any], str]] = {}
     for row in _list(client, None, own):
@@ -213,11 +258,17 @@ def _choose(
         else:
             is_usable = row["status"] != "Missing" and row["project"] == project
         if is_usable and source in (None, row["target"]):
-            if not pool and row["name"] == own and row["kind"] != "volume":
+            if name and row["stack"] == name:
+                of_stack = of_stack or row | {"kind": "stack"}
+            if not pool and row["name"] == own and row["kind"] != "volume" and not only_stack:
                 newest.setdefault("", (row, ""))
             for volume in row["volumes"]:
                 if (volume["pool"], volume["name"]) == (pool, own):
                     newest.setdefault(volume["location"], (row, volume["id"]))
+    if of_stack and newest:
+        click.echo(escape_unprintable(f'Note: "{name}" is also a stack, which "restore --stack" restores'), err=True)
+    elif of_stack:
+        newest[""] = (of_stack, "")
     if not newest:
         hint = "" if pool else "Name a volume as POOL/VOLUME. "
         raise ApiError(f'Project "{project}" has no backup{f" {id}" if id else ""} of "{name}". {hint}{_SEE_LIST}')
@@ -246,10 +297,12 @@ def _action_url(client: Client, row: dict[str, Any], action: str, member: str | 
 @_backup_option
 @_from_option
 @click.option("--name", "new_name", default="", help="Another name. Its volumes and its group get it as a prefix.")
+@click.option("--stack", "only_stack", is_flag=True, help="NAME is a stack, even if an instance has the same name.")
+@click.option("--start/--no-start", default=None, help="Start a restored stack. The default, except for a copy.")
 @click.option("--target-project", default="", help="Another project.")
 @click.option("--target", "member", help="Another cluster member.")
 @click.option("--storage", default="", help="Another storage pool, with any driver.")
-@click.option("--replace", is_flag=True, help="Overwrite the existing, stopped instance and its volumes.")
+@click.option("--replace", is_flag=True, help="Overwrite the existing stack, or stopped instance, and its volumes.")
 @click.option("--no-snapshot", is_flag=True, help="Do not keep what --replace overwrites as a snapshot for 7 days.")
 @click.option(
     "--overwrite-volume",
@@ -272,6 +325,8 @@ def restore(
     id: str | None,
     source: str | None,
     new_name: str,
+    only_stack: bool,
+    start: bool | None,
     target_project: str,
     member: str | None,
     storage: str,
@@ -285,14 +340,18 @@ def restore(
     yes: bool,
     name: str,
 ) -> None:
-    """Restore the instance NAME with its group and volumes, a volume given as POOL/VOLUME, or an image.
+    """Restore the stack or instance NAME with its volumes, a volume given as POOL/VOLUME, or an image.
 
-    It shows its plan first. On a terminal, it asks before it overwrites or shares anything. Nothing is started.
+    It shows its plan first. On a terminal, it asks before it overwrites or shares anything. A stack gets its networks
+    and its address back, and is started. Nothing else is started.
     """
     client = Client(state_directory(directory))
-    row, volume = _choose(client, project, name, id, source, member)
+    row, volume = _choose(client, project, name, id, source, member, only_stack=only_stack)
+    is_stack = row["kind"] == "stack"
     body = {
         "name": new_name,
+        "stack": is_stack,
+        "start": start,
         "project": target_project,
         "pool": storage,
         "replace": replace,
@@ -306,7 +365,8 @@ def restore(
     }
     url = _action_url(client, row, "restore", member)
     plan = run_operation(client, "planning", "POST", url, body | {"dry_run": True})["plan"]
-    click.echo(f"Backup {row['id']} of {format_time(row['created_at'])}:")
+    shown_id = row["id"].partition("-")[0] if is_stack else row["id"]
+    click.echo(f"Backup {shown_id} of {format_time(row['created_at'])}:")
     for change in plan:
         click.echo(escape_unprintable(f"  {_describe(change)}"))
         for warning in change["warnings"]:
@@ -317,10 +377,14 @@ def restore(
     if is_risky:
         confirm(client, "Continue?", yes, is_routine=True)
     done = run_operation(client, f"restoring {escape_unprintable(name)}", "POST", url, body | {"plan": plan})
-    group = [] if path else [one["name"] for one in plan if one["kind"] == "instance"]
-    others = [one for one in group if one != (new_name or name)]
-    report_change(f"Restored {path or new_name or name}{_with_group(others)}", plan[0]["project"])
-    if others:
+    instances = [change for change in plan if change["kind"] == "instance" and change["action"] != "stop"]
+    group = [] if path else [change["name"] for change in instances]
+    others = [other for other in group if is_stack or other != (new_name or name)]
+    what = f"stack {new_name or name}" if is_stack else path or new_name or name
+    report_change(f"Restored {what}{_with_group(others)}", plan[0]["project"])
+    if started := [change["name"] for change in instances if change["starts"]]:
+        click.echo(escape_unprintable(f"Started {', '.join(started)}"))
+    elif others:
         click.echo(escape_unprintable(f"Start them in this order: {', '.join(group)}"))
     if done.get("snapshot"):
         click.echo(f"What it has overwritten is in the snapshots named {done['snapshot']}")
@@ -336,6 +400,7 @@ def _describe(change: dict[str, Any]) -> str:
         change["location"] and f" on {change['location']}",
         change["used_by"] and f", which also serves {', '.join(change['used_by'])}",
         change["keeps_snapshot"] and ", after taking a snapshot",
+        change["starts"] and ", and start it",
         change["action"] == "create-empty" and ", because the backup leaves it out",
     ]
     return "".join(filter(None, parts))
@@ -364,6 +429,12 @@ def test(
     """
     client = Client(state_directory(directory))
     row = _choose(client, project, name, id, source)[0]
+    if row["kind"] == "stack":
+        services = ", ".join(sorted([row["name"], *row["group"]]))
+        raise ApiError(
+            f'"{name}" is a stack, and a test runs in one instance. Name one of {services}, or try the whole stack '
+            f'with "lxd-node backup restore {name} --name NAME --start"'
+        )
     body = {"command": shlex.join(command), "timeout": timeout}
     result = run_operation(
         client, f"testing {escape_unprintable(name)}", "POST", _action_url(client, row, "test"), body

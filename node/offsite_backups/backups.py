@@ -131,6 +131,7 @@ class Backups:
                 captured.manifest.sequence = early or await allocate()
                 with interruptible():
                     summaries = await self._upload(session, subject, captured, chain)
+            first = captured.manifest.instance
             backup = Backup(
                 id=session.id,
                 sequence=captured.manifest.sequence,
@@ -142,11 +143,12 @@ class Backups:
                     VolumeRef(id=one.id, project=one.record.project, pool=one.pool, name=one.record.name)
                     for one in captured.manifest.volumes
                 ],
-                was_running=subject.first in captured.running,
+                was_running=bool(first and first.was_running),
                 group=[
-                    InstanceRef(id=one.id, name=one.own.name, was_running=one.id in captured.running)
+                    InstanceRef(id=one.id, name=one.own.name, was_running=one.was_running, stack=one.stack)
                     for one in (captured.manifest.instances if subject.group else ())
                 ],
+                stack=first.stack if first else "",
             )
             point_of_no_return()
             listed = msgspec.structs.replace(series, backup=Outcome(), test=Outcome())

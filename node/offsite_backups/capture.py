@@ -27,14 +27,17 @@ from lxdnode.node.errors import NodeError, Superseded
 from lxdnode.node.exports.format import to_backup_instance
 from lxdnode.node.instances import intents
 from lxdnode.node.instances.config import volatile
+from lxdnode.node.instances.failover_policy import should_run
 from lxdnode.node.instances.locking import check_lockable
 from lxdnode.node.instances.running.freeze import freezer_for
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes.volume_layout import layout_of, root_volume
 from lxdnode.node.machinery.locks import Action, Effect
+from lxdnode.node.offsite_backups import stack_networks
 from lxdnode.node.offsite_backups.coverage import Subject
 from lxdnode.node.offsite_backups.manifest import INSTANCE_TREE, Manifest, SavedInstance, SavedVolume
 from lxdnode.node.operations.cancellation import interruptible
+from lxdnode.node.records import stacks
 from lxdnode.node.records.instances import INSTANCES, Expanded, check_created, expand
 from lxdnode.node.records.offsite_backups import SCHEDULE
 from lxdnode.node.records.profiles import PROFILES
@@ -90,14 +93,12 @@ class Captured:
     Attributes:
         trees: Paths on this host, by the name of the tree. Likewise `disks`.
         at: Unix time of the capture.
-        running: IDs of the instances that were running.
     """
 
     manifest: Manifest
     trees: dict[str, Path] = field(default_factory=dict)
     disks: dict[str, CapturedDisk] = field(default_factory=dict)
     at: float = field(default_factory=time.time)
-    running: set[str] = field(default_factory=set)
 
 
 @dataclass(frozen=True)
@@ -139,6 +140,7 @@ class Capturer:
         """
         locks = self._node.locks
         with interruptible():
+            await self._fetch_shared_volumes(subject)
             for id in {subject.id, *(part.id for part in self._parts(self._describe(subject)))}:
                 async with locks.hold_briefly(id):  # Lets a move or a restore finish.
                     pass
@@ -156,6 +158,20 @@ class Capturer:
                         await _copy_live_disk(subject, part, captured, logs[part.tree])
             return captured
         raise Superseded(f"The backup of {subject.label} was interrupted by a move, restore, rename or deletion")
+
+    async def _fetch_shared_volumes(self, subject: Subject) -> None:
+        """Take over the volumes of a stack that another member holds in a shared pool, as a start would.
+
+        That concerns stopped services, whose volumes would otherwise be backed up by their holder, at another time.
+        """
+        for id in subject.group or [subject.id]:
+            view = self._node.store.view()
+            record = view.get(INSTANCES, id)
+            if record and stacks.name_of(record) and (record.member, record.phase) == (self._node.member, "created"):
+                instance = expand(view, id)
+                away = (disk for disk in disks.of_instance(view, instance) if disk.member != self._node.member)
+                devices = {disk.device: instance.devices[disk.device] for disk in away if _is_saved(view, disk.volume)}
+                await self._storage.shared.acquire_custom_volumes(instance.project, devices)
 
     async def _capture_locked(
         self,
@@ -176,7 +192,7 @@ class Capturer:
                 volatile.check_restored(expand(self._node.store.view(), id), "back up")
             lives = {id: self._runner.live(id) for id in instances}
             await self._storage.volumes.snapshots.prepare_locked(volumes, Action.SCHEDULED)
-            captured = Captured(self._describe(subject), running={id for id, live in lives.items() if live})
+            captured = Captured(self._describe(subject))
             if [part.id for part in self._parts(captured.manifest)] != [part.id for part in parts]:
                 raise Superseded(f"The backup of {subject.label} was interrupted by a change of its disks")
             live_disks = {part.tree: self._live_disk(part) for part in parts}
@@ -230,9 +246,14 @@ class Capturer:
             check_created(instance.record)
             if instance.record.member != self._node.member:
                 raise Superseded(f'Instance "{instance.name}" has moved to another member. Repeat the command')
-        attached = (disk for instance in instances for disk in disks.of_instance(view, instance))
-        ids = dict.fromkeys(disk.volume for disk in attached if disk.member == self._node.member)
-        included = [id for id in ids if id and not is_never(volumes_db.locate(view, id)[1].config.get(SCHEDULE, ""))]
+        _check_whole_stacks(view, instances)
+        ids = dict.fromkeys(
+            disk.volume
+            for instance in instances
+            for disk in disks.of_instance(view, instance)
+            if disk.member == self._node.member or stacks.name_of(instance.record)
+        )
+        included = [id for id in ids if _is_saved(view, id)]
         left_out = [SavedVolume(id, "", *volumes_db.locate(view, id)) for id in ids if id and id not in included]
         volumes = self._saved_volumes(view, included)
         saved = Manifest(
@@ -240,6 +261,11 @@ class Capturer:
         )
         if subject.group:
             saved.others = [_saved_instance(view, one, f"{INSTANCE_TREE}-{one.name}") for one in instances[1:]]
+        for instance, entry in zip(instances, saved.instances, strict=True):
+            # A service that is between a crash and its restart must not be missing from its restored stack.
+            is_awaited = bool(entry.stack) and should_run(instance)
+            entry.was_running = is_awaited or self._runner.live(instance.id) is not None
+        stack_networks.add_to(saved, view, instances)
         return saved
 
     def _saved_volumes(self, view: View, ids: Sequence[str]) -> list[SavedVolume]:
@@ -263,6 +289,27 @@ class Capturer:
             root = root_volume(expand(self._node.store.view(), one.id).record)
             roots.append(_Part(one.id, one.tree, driver(one.pool), root, layout_of(one.type).has_disk, is_root=True))
         return roots + parts
+
+
+def _is_saved(view: View, volume: str) -> bool:
+    """Return whether the volume with an ID exists, and has not opted out of backups."""
+    return bool(volume) and not is_never(volumes_db.locate(view, volume)[1].config.get(SCHEDULE, ""))
+
+
+def _check_whole_stacks(view: View, instances: Sequence[Expanded]) -> None:
+    """Raise NodeError if a backup of these instances would have only a part of a stack."""
+    ids = {instance.id for instance in instances}
+    first = instances[0].record
+    for stack in {stacks.name_of(instance.record) for instance in instances} - {""}:
+        for id, other in stacks.instances(view, first.project, stack).items():
+            if id in ids or other.phase in ("pending", "deleting"):
+                continue
+            if other.member == first.member or other.phase == "moving":
+                raise Superseded(f'The backup of stack "{stack}" was interrupted by a change of the stack. Repeat it')
+            raise NodeError(
+                f'Cannot back up stack "{stack}" from one moment: "{first.name}" and "{other.name}" are on different '
+                'members. Bring them together with "lxd-node move"'
+            )
 
 
 def _saved_instance(view: View, instance: Expanded, tree: str) -> SavedInstance:

@@ -100,8 +100,12 @@ def name_of(view: View, series: Series) -> str:
 
 def others_in(view: View, found: Found) -> dict[str, str]:
     """Return the names of the other instances in the backup of a group, as `name_of` does, by their saved IDs."""
-    listed = listings(found.series, msgspec.structs.replace(found.backup, id=stored_id(found.backup.id)))
+    listed = _all_listings(found)
     return {series.subject: name_of(view, series) for series, backup in listed if backup.id != found.backup.id}
+
+
+def _all_listings(found: Found) -> list[tuple[Series, Backup]]:
+    return listings(found.series, msgspec.structs.replace(found.backup, id=stored_id(found.backup.id)))
 
 
 def present_volume(view: View, volume: VolumeRef) -> Volume | None:
@@ -226,17 +230,37 @@ def add(tx: Tx, series: Series, backup: Backup) -> None:
     """Record a complete backup, and drop the records of those that expire with it. Pruning deletes their data."""
     if tx.get(TARGETS, series.target) is None:
         raise NotFound("The backup target has been removed")
-    for own_series, listed in listings(series, backup):
-        _add_listing(tx, own_series, listed)
+    listed = listings(series, backup)
+    for own_series, listing in listed:
+        _add_listing(tx, own_series, listing)
+    # The instances of older backups count too, because a stack may have lost a service since.
+    older = (Found(own, old) for own, _listing in listed for old in backups_of(tx, own) if old.stack)
+    distinct = {stored_id(found.backup.id): found for found in older}.values()
+    related = {own.key: own for own, _listing in listed}
+    related |= {other.key: other for found in distinct for other, _listing in _all_listings(found)}
+    recorded = {key: backups_of(tx, other) for key, other in related.items()}
+    kept = {key: _kept(tx, other, recorded[key]) for key, other in related.items()}
+    whole = {stored_id(id) for ids in kept.values() for id in ids}
+    for key, backups in recorded.items():
+        for old in backups:
+            if not _stays(old, kept[key], whole):
+                tx.delete(BACKUPS, old.id, key)
+
+
+def _stays(backup: Backup, kept: Collection[str], needed: Collection[str]) -> bool:
+    """Return whether a series goes on listing a backup. That of a stack expires for all of its instances at once.
+
+    Args:
+        kept: The IDs that the series keeps by its own retention.
+        needed: The `stored_id` of each backup that any series keeps.
+    """
+    return backup.id in kept or bool(backup.stack and stored_id(backup.id) in needed)
 
 
 def _add_listing(tx: Tx, series: Series, backup: Backup) -> None:
     record_outcome(tx, series, "backup", None)
     tx.put(BACKUPS, backup.id, backup, series.key)
     tx.event("offsite-backup-created", backup_url(tx.peek, Found(series, backup)), kind=series.kind, name=series.name)
-    backups = backups_of(tx, series)
-    for id in {one.id for one in backups} - _kept(tx, series, backups):
-        tx.delete(BACKUPS, id, series.key)
 
 
 def _kept(view: View, series: Series, backups: Sequence[Backup]) -> set[str]:
@@ -294,14 +318,19 @@ async def synchronize(
         listed[series.key][entry.backup.id] = entry.backup
     needed = set(view.raw_records(JOBS.name, session.target_id)) | set(before.raw_records(JOBS.name, session.target_id))
     transact = partial(node.store.transact, requestor=f"member:{node.member}", request="update the list of backups")
+    known: dict[str, dict[str, Backup]] = {}
+    kept: dict[str, set[str]] = {}
     async for key, series in Sliced(series_by_key.items()):
         recorded = dict(view.all(BACKUPS, key))
         # A backup that was recorded after the listing began is not missing.
         lost = {id: one for id, one in recorded.items() if id not in listed[key] and before.get(BACKUPS, id, key)}
         backups = recorded | {id: msgspec.structs.replace(one, is_missing=True) for id, one in lost.items()}
-        backups = {id: one for id, one in (backups | listed[key]).items() if stored_id(id) not in deleted}
-        wanted = {id: backups[id] for id in _kept(view, series, list(backups.values()))}
-        needed.update(map(stored_id, wanted))  # All of a group stays while one of its instances keeps the backup.
+        known[key] = {id: one for id, one in (backups | listed[key]).items() if stored_id(id) not in deleted}
+        kept[key] = _kept(view, series, list(known[key].values()))
+        needed.update(map(stored_id, kept[key]))  # All of a group stays while one of its instances keeps the backup.
+    async for key, series in Sliced(series_by_key.items()):
+        recorded = dict(view.all(BACKUPS, key))
+        wanted = {id: backup for id, backup in known[key].items() if _stays(backup, kept[key], needed)}
         changed = [id for id in recorded.keys() | wanted.keys() if recorded.get(id) != wanted.get(id)]
         for batch in in_batches(changed):
             await transact(partial(_write, series=series, backups={id: wanted.get(id) for id in batch}))

@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
@@ -16,6 +16,7 @@ from lxdnode.node.offsite_backups import catalog
 from lxdnode.node.offsite_backups.jobs import running_jobs
 from lxdnode.node.offsite_backups.targets import all_series, state_of
 from lxdnode.node.offsite_backups.waits import Waits
+from lxdnode.node.records import stacks
 from lxdnode.node.records.instances import INSTANCES, Instance, devices_of, expand, expanded_value, local_instances
 from lxdnode.node.records.lifecycle_events import url
 from lxdnode.node.records.offsite_backups import (
@@ -67,11 +68,14 @@ class Subject:
         id: The ID of an instance or volume, or the fingerprint of an image.
         project: "" for the configuration.
         member: ID of the member that backs it up, or 0 if none can.
-        schedule: Its own schedule, or else that of its project or of the server. "" if there is none.
+        schedule: Its own schedule, or else that of its project or of the server. "" if there is none. An instance that
+            has none or has opted out follows its stack: see `schedule_in_stack`.
         volumes: The disks of an instance whose volumes have no schedule of their own, and rely on its backups.
         uncovered: Describes each part of an instance's data that its backups leave out, and that no others have.
         group: The names of the instances that are backed up together, including this one, by ID and oldest first.
             It is empty for an object that is backed up alone.
+        stack: The name of an instance's stack, or "".
+        is_overruled: The instance has opted out, but the rest of its stack has not.
     """
 
     kind: Kind
@@ -84,6 +88,8 @@ class Subject:
     volumes: tuple[disks.Disk, ...] = ()
     uncovered: tuple[str, ...] = ()
     group: Mapping[str, str] = field(default_factory=dict)
+    stack: str = ""
+    is_overruled: bool = False
 
     @property
     def together(self) -> list["Subject"]:
@@ -166,16 +172,43 @@ def _schedule_of(view: View, instance: Instance) -> str:
     return expanded_value(view, instance, SCHEDULE) or inherited
 
 
+def schedule_in_stack(own: str, schedules: Sequence[str]) -> str:
+    """Return the schedule that applies to an instance of a stack, given its own and those of all of the stack.
+
+    A backup of a part of a stack could not restore the service, so a stack opts out only if all of its instances do.
+    """
+    wanted = [schedule for schedule in (own, *schedules) if not is_never(schedule)]
+    return next(filter(None, wanted), "") if wanted else own
+
+
+def _schedules_of_stack(view: View, project: str, stack: str) -> list[str]:
+    def find() -> list[str]:
+        records = stacks.instances(view, project, stack).values()
+        return sorted({_schedule_of(view, record) for record in records if record.phase in _WITH_DATA})
+
+    return view.cached((_schedules_of_stack, project, stack), find)
+
+
+def _effective_schedule(view: View, instance: Instance) -> str:
+    own = _schedule_of(view, instance)
+    stack = stacks.name_of(instance)
+    return schedule_in_stack(own, _schedules_of_stack(view, instance.project, stack)) if stack else own
+
+
 def with_group(view: View, subject: Subject) -> Subject:
-    """Return a subject with its present `group`. That leaves out the other instances that have opted out."""
+    """Return a subject with its present `group`: its whole stack, and the other instances that have not opted out."""
     if subject.kind != "instance" or view.get(INSTANCES, subject.id) is None:
         return subject
+    instance = expand(view, subject.id)
+    stack = stacks.name_of(instance.record)
     group = {
-        one.id: one.name
-        for one in groups.of(view, expand(view, subject.id))
-        if one.id == subject.id or not is_never(_schedule_of(view, one.record))
+        other.id: other.name
+        for other in groups.of(view, instance)
+        if other.id == subject.id
+        or (stack and stacks.name_of(other.record) == stack)
+        or not is_never(_effective_schedule(view, other.record))
     }
-    return replace(subject, group=group if len(group) > 1 else {})
+    return replace(subject, group=group if len(group) > 1 else {}, stack=stack)
 
 
 def instance_subject(view: View, id: str, instance: Instance, known: dict[str, Mapping[str, str]]) -> Subject:
@@ -184,22 +217,25 @@ def instance_subject(view: View, id: str, instance: Instance, known: dict[str, M
     Args:
         known: The groups that have been found in this view, by the ID of each instance. A new one is added.
     """
-    schedule = _schedule_of(view, instance)
-    subject = Subject("instance", id, instance.project, instance.name, instance.member, schedule)
+    schedule = _effective_schedule(view, instance)
+    stack = stacks.name_of(instance)
+    subject = Subject("instance", id, instance.project, instance.name, instance.member, schedule, stack=stack)
     if is_never(schedule):
         return subject
+    if stack and is_never(expanded_value(view, instance, SCHEDULE)):
+        subject = replace(subject, is_overruled=True)
     devices = devices_of(view, instance)
     uncovered = [f"{path} of the host" for path in map(_host_path, devices.values()) if path]
     volumes = []
     attached = list(disks.resolve(view, instance.project, instance.member, devices))
-    if attached and id not in known:
+    if (attached or stack) and id not in known:
         group = with_group(view, subject).group
         known.update(dict.fromkeys(group, group))
     for disk in attached:
         own = volumes_db.locate(view, disk.volume)[1].config.get(SCHEDULE, "") if disk.volume else ""
         if is_never(own):
             uncovered.append(f"volume {disk.pool}/{disk.name}, which has opted out")
-        elif disk.volume and disk.member == instance.member and not own:
+        elif disk.volume and (disk.member == instance.member or stack) and not own:  # A stack fetches its volumes.
             volumes.append(disk)
     return replace(subject, volumes=tuple(volumes), uncovered=tuple(sorted(set(uncovered))), group=known.get(id, {}))
 
@@ -316,6 +352,7 @@ class Coverages:
         targets = dict(view.all(TARGETS))
         online = {member.number for member in self._node.members.online()}
         jobs = {job.series: job for target in targets for _id, job in running_jobs(view, target, online)}
+        group_dues: dict[str, float] = {}
         async for subject in Sliced(subjects):
             if subject is None:
                 continue
@@ -325,8 +362,20 @@ class Coverages:
                 yield Coverage(subject, None, Series(), None, state, message, math.inf)
             for id, target in targets.items():
                 series = subject.series(view, id)
-                job = jobs.get(msgspec.structs.replace(series, subject=subject.first).key)
-                yield await self._coverage(view, subject, target, series, job)
+                key = msgspec.structs.replace(series, subject=subject.first).key
+                coverage = await self._coverage(view, subject, target, series, jobs.get(key))
+                if subject.group and key not in group_dues:
+                    group_dues[key] = await self._due_of_group(view, subject, id, target)
+                yield replace(coverage, due=group_dues[key]) if subject.group else coverage
+
+    async def _due_of_group(self, view: View, subject: Subject, target_id: str, target: Target) -> float:
+        """Return the Unix time of a group's next backup, which is due when that of any of its instances is."""
+        known = dict.fromkeys(subject.group, subject.group)
+        due = math.inf
+        async for id in Sliced(subject.group):
+            other = instance_subject(view, id, expand(view, id).record, known)
+            due = min(due, (await self._coverage(view, other, target, other.series(view, target_id), None)).due)
+        return due
 
     async def _coverage(
         self, view: View, subject: Subject, target: Target, series: Series, job: Job | None
@@ -397,4 +446,9 @@ def _state(view: View, subject: Subject, series: Series, last: Backup | None, is
         return "Pending", "The first backup has not finished yet"
     if unsaved := _unsaved_volumes(subject, last):
         return "Pending", f'The last backup lacks these volumes: {", ".join(unsaved)}. Run "lxd-node backup run"'
+    if subject.is_overruled:
+        return "OK", (
+            f"It is backed up despite {SCHEDULE}=@never, because stack {subject.stack} is backed up as a whole. "
+            "To leave data out, set that key on its volumes"
+        )
     return "OK", ""

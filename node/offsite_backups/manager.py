@@ -17,6 +17,7 @@ from lxdnode.node.images.images import Images
 from lxdnode.node.instance_manager import InstanceManager
 from lxdnode.node.machinery.tasks import Task
 from lxdnode.node.machinery.trio_util import Sliced
+from lxdnode.node.networks.manager import Networks
 from lxdnode.node.offsite_backups import targets
 from lxdnode.node.offsite_backups.backups import Backups
 from lxdnode.node.offsite_backups.capture import Capturer
@@ -73,14 +74,20 @@ class Offsite:
     """The services for off-site backups on this member."""
 
     def __init__(
-        self, node: Node, storage: Storage, instances: InstanceManager, images: Images, recovery: Recovery
+        self,
+        node: Node,
+        storage: Storage,
+        networks: Networks,
+        instances: InstanceManager,
+        images: Images,
+        recovery: Recovery,
     ) -> None:
         self._node = node
         self.jobs = Jobs(node)
         self.coverages = Coverages(node)
         self.backups = Backups(node, self.jobs, Capturer(node, storage, instances.runner), images, recovery)
         self.maintenance = Maintenance(node, self.jobs)
-        self._restores = Restores(node, storage, instances, images)
+        self._restores = Restores(node, storage, networks, instances, images)
         self._file_restores = FileRestores(node, storage)
         self.tests = RestoreTests(node, instances, self.jobs, self._restores)
         self.disaster = DisasterRecovery(node, self.jobs, recovery)
@@ -200,9 +207,8 @@ class Offsite:
         async for coverage in coverages:
             subject = coverage.subject
             series = coverage.series
-            # A group has one backup, which is due when that of any of its instances is.
-            key = msgspec.structs.replace(series, subject=subject.first).key
-            if coverage.job is None and (key not in backups or coverage.due < backups[key].due):
+            key = msgspec.structs.replace(series, subject=subject.first).key  # A group has one backup.
+            if coverage.job is None and key not in backups:
                 run: Run = partial(self.backups.run, subject, [series.target])
                 backups[key] = _Work(
                     key,

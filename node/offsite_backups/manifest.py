@@ -22,7 +22,9 @@ from lxdnode.drivers.storage.base import ContentType
 from lxdnode.node.errors import NodeError
 from lxdnode.node.exports.format import BackupInstance
 from lxdnode.node.records.images import Image
+from lxdnode.node.records.instance_keys import STACK
 from lxdnode.node.records.instances import Config, Devices
+from lxdnode.node.records.networks import Acl, Forward
 from lxdnode.node.records.offsite_backups import Backup, Kind, Series, listings, position_in_group, stored_id
 from lxdnode.node.records.profiles import Profile
 from lxdnode.node.records.storage import Volume
@@ -51,6 +53,12 @@ class SavedInstance(msgspec.Struct):
     profiles: list[Profile]
     id: str = ""
     tree: str = INSTANCE_TREE
+    was_running: bool = False
+
+    @property
+    def stack(self) -> str:
+        """The name of the stack that the instance was in, or ""."""
+        return self.own.config.get(STACK, "")
 
     def disks_of(self, volume: "SavedVolume") -> Devices:
         """Return the disks that attached a volume. Within one backup, its name is unique."""
@@ -67,6 +75,21 @@ class SavedVolume(msgspec.Struct):
     tree: str
     pool: str
     record: Volume
+
+
+class SavedNetwork(msgspec.Struct):
+    """An overlay that was a stack's own. `config` names the stack, and has the subnets."""
+
+    name: str
+    description: str
+    config: Config
+
+
+class SavedForward(msgspec.Struct):
+    """A fixed address on the overlay with the name `network`, without what led to instances outside of the backup."""
+
+    network: str
+    record: Forward
 
 
 class SavedImage(msgspec.Struct):
@@ -126,6 +149,7 @@ class Manifest(msgspec.Struct):
         sequence: That of the `Backup`, for those who restore without lxd-node.
         left_out: The instances' volumes that have opted out of backups. They have no tree.
         others: The other instances of the group of `instance`.
+        networks: The own overlays of the instances' stacks. Likewise `forwards`, and the `acls` that they need.
     """
 
     instance: SavedInstance | None = None
@@ -137,6 +161,9 @@ class Manifest(msgspec.Struct):
     sequence: int = 0
     left_out: list[SavedVolume] = []
     others: list[SavedInstance] = []
+    networks: list[SavedNetwork] = []
+    acls: list[Acl] = []
+    forwards: list[SavedForward] = []
     version: int = MANIFEST_VERSION
 
     @property
@@ -147,6 +174,17 @@ class Manifest(msgspec.Struct):
     def users_of(self, volume: SavedVolume) -> list[SavedInstance]:
         """Return the saved instances that attached a volume."""
         return [one for one in self.instances if one.disks_of(volume)]
+
+    def sharing_volumes(self) -> list[SavedInstance]:
+        """Return the others that share volumes with `instance`, directly or through each other."""
+        found = self.instances[:1]
+        unvisited = [*self.volumes, *self.left_out]
+        for instance in found:
+            for volume in [volume for volume in unvisited if instance.disks_of(volume)]:
+                unvisited.remove(volume)
+                known = {user.id for user in found}
+                found += [user for user in self.users_of(volume) if user.id not in known]
+        return found[1:]
 
     def with_others(self, others: Sequence[SavedInstance]) -> "Manifest":
         """Return the part of an instance's backup that has only these of the others, and the volumes that they use."""

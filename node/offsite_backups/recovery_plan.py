@@ -11,7 +11,7 @@ from lxdnode.node.images import db as image_db
 from lxdnode.node.members import db as member_db
 from lxdnode.node.offsite_backups.manifest import Entry, SavedCluster, SavedObject, SavedPool
 from lxdnode.node.records.instances import INSTANCES
-from lxdnode.node.records.offsite_backups import Backup, Kind
+from lxdnode.node.records.offsite_backups import Backup, Kind, stored_id
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.store.tables import View
 
@@ -100,6 +100,8 @@ class Planner:
         self._volume_steps: dict[str, Step] = {}
         """Likewise, by the ID of the choice's object."""
         self._taken: set[tuple[str, ...]] = set()
+        self._newest_of_stacks: dict[tuple[str, str], Backup] = {}
+        """The newest backup of each stack, by (project, name)."""
 
     def plan(self, entries: Sequence[Entry]) -> Plan:
         """Return the plan for a cluster's complete backups, which are ordered oldest first."""
@@ -171,12 +173,21 @@ class Planner:
         name = self._unique(choice.object.name, backup.id, "instance", project)
         view = self._view
         instance = view and view.get(INSTANCES, view.find(INSTANCES.kind, name, project) or "")
-        step = self._step(choice, name, backup.location, bool(instance and instance.phase != "pending"))
-        step.was_running = backup.was_running and name == choice.object.name
+        source = backup.location
+        is_current = True
+        if backup.stack:
+            # An instance that its stack's newest backup lacks had been removed. It joins the others, but stays stopped.
+            newest = self._newest_of_stacks.setdefault((project, backup.stack), backup)
+            source = newest.location
+            is_current = stored_id(backup.id) == stored_id(newest.id)
+        step = self._step(choice, name, source, bool(instance and instance.phase != "pending"))
+        step.was_running = backup.was_running and name == choice.object.name and is_current
         for volume in _objects_in(choice.entry):
             if volume.kind == "volume":  # If it was deleted later, the saved configuration still needs it.
                 own = self._volumes.setdefault(volume.id, _Choice(volume, choice.entry, volume.id))
-                step.volume_names[volume.id] = self._volume_step(own, backup.location).name
+                if backup.stack and is_current:  # A newer backup of the volume alone would not match the rest.
+                    own = _Choice(own.object, choice.entry, volume.id)
+                step.volume_names[volume.id] = self._volume_step(own, source).name
         return step
 
     def _volume_step(self, choice: _Choice, source: str) -> Step:

@@ -4,6 +4,9 @@ A restore is a saga that holds the locks of its instances and volumes throughout
 receives the files of what exists into stages. One write of its intent record then decides it: before that, a failure or
 a crash deletes all this, and afterwards the stages replace the present files.
 
+The restore of a whole stack also stops and starts its instances, as steps of the same saga. So after a failure or a
+crash, either the old stack runs again or the restored one does, and never a mixture of the two.
+
 The configuration in a backup is trusted, because only the holders of the key can write one. It is still subject to the
 limits and restrictions of the project that receives it. The files are unpacked in the sandbox.
 """
@@ -38,14 +41,19 @@ from lxdnode.node.images import db as image_db
 from lxdnode.node.images.images import Images, UploadOptions
 from lxdnode.node.instance_manager import InstanceManager
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import groups
+from lxdnode.node.instances.addresses import ports
 from lxdnode.node.instances.config import volatile
 from lxdnode.node.instances.db import InstanceSpec
+from lxdnode.node.instances.lifecycle.autostart import shutdown_timeout
 from lxdnode.node.instances.volumes.source import FilesSource
 from lxdnode.node.instances.volumes.volume_layout import root_quota, root_volume
 from lxdnode.node.machinery.local_state import StateKind
 from lxdnode.node.machinery.locks import Action
 from lxdnode.node.machinery.sagas import Abandoned, Objects, Progress, Saga
-from lxdnode.node.offsite_backups import manifest
+from lxdnode.node.networks.external.moves import wait_until_applied
+from lxdnode.node.networks.manager import Networks
+from lxdnode.node.offsite_backups import manifest, stack_networks
 from lxdnode.node.offsite_backups.manifest import FILES_PART, SavedBackup, SavedInstance
 from lxdnode.node.offsite_backups.restore_plan import (
     Plan,
@@ -56,12 +64,14 @@ from lxdnode.node.offsite_backups.restore_plan import (
     RestoreOptions,
     check_expected,
     location_of,
+    with_stack_warning,
 )
+from lxdnode.node.offsite_backups.stack_networks import NetworkPlan, NetworkRestores
 from lxdnode.node.operations import cancellation
 from lxdnode.node.operations.cancellation import OperationCancelled, interruptible
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.projects import restrictions
-from lxdnode.node.records.instances import INSTANCES, STATUS, Expanded, expand
+from lxdnode.node.records.instances import INSTANCES, STATUS, STOPPED, Expanded, expand
 from lxdnode.node.records.projects import IMAGES_FEATURE, effective_project
 from lxdnode.node.records.storage import POOLS, VolumeSnapshot, to_driver_snapshot, to_driver_volume
 from lxdnode.node.state import Node
@@ -89,12 +99,30 @@ class _Root(msgspec.Struct, frozen=True):
     root_stage: str = ""
 
 
+class _StackSteps(msgspec.Struct, frozen=True, kw_only=True):
+    """What the restore of a whole stack does besides replacing data. All instances are given by ID.
+
+    Attributes:
+        stopped: The instances that exist, which are stopped first.
+        resumed: Those of them that were running, which a rollback starts again.
+        started: The instances to start once the restore is complete.
+        addresses: The saved IP addresses on the stack's own overlays, by instance and device.
+        exit_statuses: The saved exit status of each replaced instance, or "". It tells whether a job has completed.
+    """
+
+    stopped: list[str] = []
+    resumed: list[str] = []
+    started: list[str] = []
+    addresses: dict[str, dict[str, list[str]]] = {}
+    exit_statuses: dict[str, str] = {}
+
+
 class _Intent(msgspec.Struct, frozen=True, kw_only=True):
     """Intent record for a restore.
 
     Attributes:
         phase: `staging` is rolled back, and the others are completed. With `committing`, each instance and volume
-            have an intent record of their own, or are done.
+            have an intent record of their own, or are done. With `starting`, all are done.
         instance: ID of the first instance, or "".
         settings: The arguments of `instance_db.update` for an instance that is replaced, or None for a new one.
         old_mark: The value that `volatile.unfinished_restore` had.
@@ -105,7 +133,7 @@ class _Intent(msgspec.Struct, frozen=True, kw_only=True):
         others: The further instances of a group.
     """
 
-    phase: Literal["staging", "decided", "committing"] = "staging"
+    phase: Literal["staging", "decided", "committing", "starting"] = "staging"
     backup: str
     requestor: str
     instance: str
@@ -116,6 +144,8 @@ class _Intent(msgspec.Struct, frozen=True, kw_only=True):
     root_stage: str
     snapshot: str
     others: list[_Root] = []
+    networks: NetworkPlan = NetworkPlan()
+    stack: _StackSteps = _StackSteps()
 
     @property
     def roots(self) -> list[_Root]:
@@ -158,6 +188,7 @@ class _Tree:
 
 def announce(changes: Sequence[RestoreChange], options: RestoreOptions, operation: Operation) -> bool:
     """Give an operation its plan as `plan`, and return whether to carry that out. Raises like `check_expected`."""
+    changes = with_stack_warning(changes, options)
     check_expected(options, changes)
     operation.update(metadata={**(operation.metadata or {}), "plan": msgspec.to_builtins(changes)})
     return not options.dry_run
@@ -166,8 +197,11 @@ def announce(changes: Sequence[RestoreChange], options: RestoreOptions, operatio
 class Restores:
     """Restores backups. Methods raise NodeError, or DriverError if a host operation fails."""
 
-    def __init__(self, node: Node, storage: Storage, instances: InstanceManager, images: Images) -> None:
+    def __init__(
+        self, node: Node, storage: Storage, networks: Networks, instances: InstanceManager, images: Images
+    ) -> None:
         self._node = node
+        self._networks = NetworkRestores(node, networks)
         self._storage = storage
         self._volume_snapshots = storage.volumes.snapshots
         self._instances = instances
@@ -187,15 +221,22 @@ class Restores:
             await self._check(plan, options)  # A refusal need not wait for the locks.
             if not options.dry_run:
                 await self._lock(held, plan, backup, options)
+            networks = await self._networks.check_addresses(plan.networks, is_permitted=options.may_edit_networks)
+            plan = replace(plan, networks=networks)
             location = location_of(self._node.store.view(), self._node.member)
             if not announce(plan.changes(location, not options.no_snapshot), options, operation):
                 return
             intent = self._intent(backup, plan, operation, keeps_snapshot=not options.no_snapshot)
             async with self._node.sagas.run(self._saga, intent) as progress:
+                await self._stop_stack(plan, intent)
+                await self._networks.create(intent.networks, intent.requestor)
                 await self._stage(backup, plan, intent, operation)
                 cancellation.point_of_no_return()
                 await self._mark(intent, {root.instance: intent.backup for root in intent.roots})
                 await progress.save(msgspec.structs.replace(intent, phase="decided"))
+        for saved in plan.networks.forwards if intent.stack.started else ():
+            with suppress(NodeError):  # The status of the address has the cause.
+                await wait_until_applied(self._node, saved.record.listen_address)
         operation.update(metadata={**(operation.metadata or {}), "snapshot": intent.snapshot})
 
     @asynccontextmanager
@@ -212,7 +253,13 @@ class Restores:
 
     async def _lock(self, held: AsyncExitStack, plan: Plan, backup: SavedBackup, options: RestoreOptions) -> None:
         """Lock what a plan writes, and check that the plan still holds after the wait."""
-        instances = [one.id for one in plan.instances]
+        instances = [*(one.id for one in plan.instances), *(newcomer.id for newcomer in plan.newcomers)]
+        if plan.is_stack:  # In a shared pool, another member may hold the volume of a stopped service.
+            overwritten = {
+                volume.id: {"type": "disk", "pool": volume.pool, "source": f"custom/{volume.record.name}"}
+                for volume in plan.with_fate("overwrite")
+            }
+            await self._storage.shared.acquire_custom_volumes(options.project, overwritten)
         volumes = [volume.id for volume in plan.with_fate("create", "create-empty", "overwrite")]
         with interruptible():
             await held.enter_async_context(self._node.locks.hold_together(instances, volumes, Action.RESTORE))
@@ -225,10 +272,15 @@ class Restores:
         """Raise the errors that the present state and the limits of the project would cause."""
         node = self._node
         host = self._instances.lifecycle.host
+        runner = self._instances.runner
+        stopped = set(plan.stopped)
         for id in plan.replaced:
-            self._instances.refreshes.check_stopped(id, "replace")
+            if id not in stopped:
+                self._instances.refreshes.check_stopped(id, "replace")
         for volume in plan.with_fate("overwrite"):
-            self._instances.runner.check_volume_not_in_use(volume.id)
+            running = {user.id for user in disks.users(node.store.view(), volume.id) if runner.live(user.id)}
+            if not (stopped and running <= stopped):
+                runner.check_volume_not_in_use(volume.id)
             present = volumes_db.locate(node.store.view(), volume.id)[1]
             volumes_db.check_not_reserved(present)
             if present.content_type != volume.record.content_type:
@@ -240,6 +292,7 @@ class Restores:
                     restrictions.check_action(node.store.view(), project, restrictions.SNAPSHOTS)
 
         def rehearse(tx: Tx) -> None:
+            stack_networks.rehearse(tx, plan.networks, node.member)
             for volume in plan.with_fate("create", "create-empty"):
                 pool_id, pool = tx.get_by_name(POOLS, volume.pool)
                 record = msgspec.structs.replace(volume.record, member=node.member)
@@ -250,6 +303,8 @@ class Restores:
                 else:
                     instance_db.reserve(tx, one.id, one.spec, host, "")
 
+        if plan.networks.renumbered:  # The instances still have their present configuration at that step.
+            await node.store.dry_run_pure(partial(stack_networks.rehearse, planned=plan.networks, member=node.member))
         await node.store.dry_run_pure(rehearse)
 
     def _intent(self, backup: SavedBackup, plan: Plan, operation: Operation, *, keeps_snapshot: bool) -> _Intent:
@@ -271,9 +326,42 @@ class Restores:
             root_stage=first.root_stage,
             others=roots[1:],
             snapshot=snapshot if keeps_snapshot and any(_overwritten(plan)) else "",
+            networks=plan.networks,
+            stack=self._stack_steps(backup, plan) if plan.is_stack else _StackSteps(),
+        )
+
+    def _stack_steps(self, backup: SavedBackup, plan: Plan) -> _StackSteps:
+        own = {network.name for network in backup.manifest.networks}
+        return _StackSteps(
+            stopped=plan.stopped,
+            resumed=list(filter(self._instances.boot.runs_or_will_run, plan.stopped)),
+            started=[instance.id for instance in plan.instances if instance.starts],
+            addresses={
+                instance.id: {
+                    device: addresses
+                    for device, addresses in instance.saved.own.overlay_addresses.items()
+                    if instance.saved.expanded_devices[device].get("network") in own
+                }
+                for instance in plan.instances
+            },
+            exit_statuses={
+                instance.id: instance.saved.own.config.get(volatile.EXIT_STATUS, "")
+                for instance in plan.instances
+                if instance.is_replaced
+            },
         )
 
     # The steps that can be rolled back
+
+    async def _stop_stack(self, plan: Plan, intent: _Intent) -> None:
+        """Stop the instances of a stack in their order. They stay due to run, in case they fail over meanwhile."""
+        view = self._node.store.view()
+        for instance in groups.in_order((expand(view, id) for id in intent.stack.stopped), groups.STOP_PRIORITY):
+            with cancellation.step():
+                if live := self._instances.runner.live(instance.id):
+                    await self._instances.lifecycle.stop_temporarily(instance.id, live, shutdown_timeout(instance))
+        for volume in plan.with_fate("overwrite") if plan.is_stack else ():
+            self._instances.runner.check_volume_not_in_use(volume.id)
 
     async def _stage(self, backup: SavedBackup, plan: Plan, intent: _Intent, operation: Operation) -> None:
         if intent.snapshot:
@@ -366,7 +454,39 @@ class Restores:
         with cancellation.shielded():
             await self._hand_to_objects(progress)
             await self._node.store.confirm()
-            await (self._roll_back if progress.intent.phase == "staging" else self._complete)(progress.intent)
+            intent = progress.intent
+            if intent.phase == "staging":
+                await self._roll_back(intent)
+                await self._start_in_order(intent.stack.resumed)  # A failure is recorded for its instance.
+                return
+            if intent.phase == "committing":
+                await self._complete(intent)
+                await progress.save(msgspec.structs.replace(intent, phase="starting"))
+            problems = await self._networks.add_forwards(intent.networks, intent.requestor)
+            problems += await self._start_in_order(intent.stack.started)
+            if problems:
+                raise Abandoned(". ".join(["All data has been restored", *problems]))
+
+    async def _start_in_order(self, ids: Collection[str]) -> list[str]:
+        """Start those of some instances that are here and stopped, and return a sentence for each failure."""
+        lifecycle = self._instances.lifecycle
+        problems = []
+
+        async def start(id: str) -> bool:
+            if lifecycle.runner.live(id):
+                return False
+            name = self._instances.reports.name(id)
+            try:
+                await self._instances.reports.report(id, STOPPED, power="RUNNING")
+                async with lifecycle.restarts.due_start(id, "it did not start after the restore of its stack"):
+                    await lifecycle.start(id)
+            except (NodeError, DriverError, OSError) as error:
+                problems.append(f'"{name}" did not start: {error_message(error).rstrip(".")}')
+            return True
+
+        view = self._node.store.view()
+        await groups.start_in_order([expand(view, id) for id in ids if self._is_here(id)], start)
+        return problems
 
     async def _hand_to_objects(self, progress: Progress[_Intent]) -> None:
         """Write the intent records with which each object of a decided restore gets its staged files."""
@@ -393,16 +513,36 @@ class Restores:
             for root in intent.roots
             if self._is_here(root.instance) and _mark_of(view, root.instance) == intent.backup
         ]
-        for root in marked:
-            if root.settings is not None:
-                change = partial(_change, root.settings)
-                try:
+        try:
+            await self._networks.renumber(intent.networks, intent.requestor)
+            for root in marked:
+                if root.settings is not None:
+                    change = partial(_change, root.settings)
                     await self._instances.lifecycle.update(root.instance, intent.requestor, lambda _old: None, change)
-                except Unavailable:
-                    raise
-                except (NodeError, DriverError) as error:
-                    raise Abandoned(_unfinished_error(intent, error_message(error))) from error
+            await self._reset_stack(intent)
+        except Unavailable:
+            raise
+        except (NodeError, DriverError) as error:
+            raise Abandoned(_unfinished_error(intent, error_message(error))) from error
         await self._mark(intent, {root.instance: "" for root in marked})
+
+    async def _reset_stack(self, intent: _Intent) -> None:
+        """Give the stopped instances of a stack their saved addresses and exit statuses, and cancel their restarts."""
+        steps = intent.stack
+        idle = [id for id in {*steps.addresses, *steps.stopped} if self._is_here(id)]
+        idle = sorted(id for id in idle if not self._instances.runner.live(id))
+        for id in (id for id in idle if id in steps.stopped):
+            self._instances.lifecycle.restarts.cancel(id)
+            await self._instances.reports.report(id, STOPPED)
+
+        def reset(tx: Tx) -> None:
+            addresses = {id: steps.addresses[id] for id in idle if id in steps.addresses}
+            ports.give_back(tx, addresses, [id for id in idle if id not in addresses])
+            for id in (id for id in idle if id in steps.exit_statuses):
+                instance_db.transition(tx, id, STOPPED, last_state__exit_status=steps.exit_statuses[id] or None)
+
+        if idle:
+            await self._node.store.transact(reset, requestor=intent.requestor, request=f"restore {intent.backup}")
 
     async def _finish_root(self, intent: _Intent, root: _Root) -> None:
         """Give an instance its staged files. Crash recovery may have done that already, or have failed at it."""
@@ -440,6 +580,7 @@ class Restores:
                 await self._storage.volumes.delete(
                     volumes_db.locate(view, id)[0], id, intent.requestor, reason=Scratch(), despite_profiles=True
                 )
+        await self._networks.remove(intent.networks, intent.requestor)
 
     async def _delete_instance(self, intent: _Intent, id: str) -> None:
         view = self._node.store.view()
@@ -499,7 +640,8 @@ def _overwritten(plan: Plan) -> Objects:
 
 
 def _objects(intent: _Intent) -> Objects:
-    return [root.instance for root in intent.roots], [*intent.stages, *intent.created]
+    instances = dict.fromkeys([*(root.instance for root in intent.roots), *intent.stack.stopped])
+    return list(instances), [*intent.stages, *intent.created]
 
 
 @contextmanager

@@ -22,9 +22,14 @@ from lxdnode.node.instances.config.validation import find_profiles_for_create, m
 from lxdnode.node.instances.config.volatile import UUID
 from lxdnode.node.instances.db import InstanceSpec, as_copy
 from lxdnode.node.members.db import is_clustered, name_of
+from lxdnode.node.offsite_backups import stack_copy, stack_networks
 from lxdnode.node.offsite_backups.manifest import Manifest, SavedInstance, SavedVolume
+from lxdnode.node.offsite_backups.stack_networks import NetworkPlan
 from lxdnode.node.projects import limits
-from lxdnode.node.records.instances import INSTANCES, Expanded, apply_profiles, expand
+from lxdnode.node.records import stacks
+from lxdnode.node.records.instance_keys import STACK
+from lxdnode.node.records.instances import INSTANCES, Devices, Expanded, apply_profiles, expand
+from lxdnode.node.records.networks import network_project
 from lxdnode.node.records.profiles import PROFILES
 from lxdnode.node.records.projects import PROFILES_FEATURE, VOLUMES_FEATURE, effective_project
 from lxdnode.node.records.storage import POOLS, Volume
@@ -40,16 +45,18 @@ class RestoreChange(msgspec.Struct, frozen=True):
 
     Attributes:
         action: `attach` uses an existing volume as it is. `create-empty` stands in for one that the backup leaves out.
+            `stop` is for an instance that has joined a stack since its backup, and `skip` for an unavailable address.
         pool: That of a volume.
         location: Name of the cluster member, or "" on a standalone server.
         path: The only file or directory that is written, as the request names it, or "".
         used_by: The other instances that attach the volume.
         keeps_snapshot: What is overwritten is first saved as a snapshot that expires.
         warnings: Side effects that the client may not expect, as sentences.
+        starts: The instance is started at the end.
     """
 
-    action: Fate
-    kind: Literal["instance", "volume", "image"]
+    action: Literal[Fate, "stop", "skip"]
+    kind: Literal["instance", "volume", "image", "network", "network-acl", "address"]
     project: str
     name: str
     pool: str = ""
@@ -58,6 +65,7 @@ class RestoreChange(msgspec.Struct, frozen=True):
     used_by: list[str] = []
     keeps_snapshot: bool = False
     warnings: list[str] = []
+    starts: bool = False
 
 
 @dataclass(frozen=True)
@@ -67,6 +75,9 @@ class RestoreOptions:
     Attributes:
         name: Name of the instance, or "" if none is restored.
         other_names: The names for the other instances of its group that are restored too, by their saved IDs.
+        stack: The name that the instance's stack gets, if the whole stack is restored, or "".
+        start: Start the instances of that stack that were running.
+        rest_of_stack: The names of the other instances of the instance's stack, if only a part of it is restored.
         pool: Pool for everything that is created, or "" for the saved ones.
         replace: Replace the files of what exists, and the configuration of an instance.
         no_snapshot: Keep no snapshot of what is replaced.
@@ -79,6 +90,7 @@ class RestoreOptions:
         volume_prefix: Prefix for the names of the other volumes, which the backup leaves out.
         overwrite_volumes: The volumes that the request names, as POOL/NAME. They may serve other instances.
         may_edit_volumes: The client may read and change custom volumes. Likewise `may_create_volumes`.
+        may_create_networks: The client may create networks and ACLs. Likewise `may_edit_networks`.
         path: Restore only this file or directory, to `destination`. Both are normalized.
         expected: The plan to which the client has agreed, if any.
     """
@@ -86,6 +98,9 @@ class RestoreOptions:
     project: str
     name: str = ""
     other_names: Mapping[str, str] = field(default_factory=dict)
+    stack: str = ""
+    start: bool = False
+    rest_of_stack: Collection[str] = ()
     pool: str = ""
     replace: bool = False
     no_snapshot: bool = False
@@ -99,6 +114,8 @@ class RestoreOptions:
     overwrite_volumes: Collection[str] = ()
     may_edit_volumes: bool = True
     may_create_volumes: bool = True
+    may_create_networks: bool = True
+    may_edit_networks: bool = True
     path: str = ""
     destination: str = ""
     dry_run: bool = False
@@ -156,6 +173,7 @@ class PlannedInstance:
     Attributes:
         is_replaced: That instance exists.
         warnings: What it loses with its present configuration, and what it lacks to start.
+        starts: It is started at the end.
     """
 
     saved: SavedInstance
@@ -163,14 +181,28 @@ class PlannedInstance:
     id: str
     is_replaced: bool = False
     warnings: Sequence[str] = ()
+    starts: bool = False
 
 
 @dataclass(frozen=True)
 class Plan:
-    """A restore of whole volumes, and of instances, which are in the order in which they should start."""
+    """A restore of whole volumes, and of instances, which are in the order in which they should start.
+
+    Attributes:
+        is_stack: A whole stack is restored. The restore then stops its instances by itself.
+        newcomers: The instances that have joined that stack since the backup. They are stopped, and keep their data.
+    """
 
     volumes: Sequence[PlannedVolume]
     instances: Sequence[PlannedInstance] = ()
+    networks: NetworkPlan = field(default_factory=NetworkPlan)
+    is_stack: bool = False
+    newcomers: Sequence[Expanded] = ()
+
+    @property
+    def stopped(self) -> list[str]:
+        """The IDs of the instances that the restore stops if they run."""
+        return [*self.replaced, *(instance.id for instance in self.newcomers)] if self.is_stack else []
 
     @property
     def replaced(self) -> list[str]:
@@ -187,7 +219,13 @@ class Plan:
         for instance in self.instances:
             fate: Fate = "overwrite" if instance.is_replaced else "create"
             spec = instance.spec
-            changes.append(RestoreChange(fate, "instance", spec.project, spec.name, warnings=[*instance.warnings]))
+            warnings = [*instance.warnings]
+            changes.append(
+                RestoreChange(fate, "instance", spec.project, spec.name, warnings=warnings, starts=instance.starts)
+            )
+        for newcomer in self.newcomers:
+            warnings = ["It has joined the stack since the backup. It keeps its data, and is left stopped"]
+            changes.append(RestoreChange("stop", "instance", newcomer.project, newcomer.name, warnings=warnings))
         for one in self.volumes:
             record = one.record
             changes.append(
@@ -204,7 +242,33 @@ class Plan:
         return [
             msgspec.structs.replace(one, location=location, keeps_snapshot=keeps_snapshot and one.action == "overwrite")
             for one in changes
-        ]
+        ] + _network_changes(self.networks)
+
+
+def _network_changes(plan: NetworkPlan) -> list[RestoreChange]:
+    project = plan.project
+    renumbered = ["It gets the subnet back that it had at the time of the backup"]
+    return [
+        *(RestoreChange("create", "network-acl", project, record.name) for record in plan.acls),
+        *(RestoreChange("create", "network", project, network.name) for network in plan.created),
+        *(RestoreChange("overwrite", "network", project, other.name, warnings=renumbered) for other in plan.renumbered),
+        *(RestoreChange("create", "address", project, saved.record.listen_address) for saved in plan.forwards),
+        *(
+            RestoreChange("skip", "address", project, address, warnings=[reason])
+            for address, reason in plan.unavailable.items()
+        ),
+    ]
+
+
+def with_stack_warning(changes: Sequence[RestoreChange], options: RestoreOptions) -> list[RestoreChange]:
+    """Return a plan that says which services of a stack it leaves at another moment, if there are any."""
+    restored = {change.name for change in changes if change.kind == "instance"}
+    restored.update([options.name], *(change.used_by for change in changes if change.action == "overwrite"))
+    first, *rest = changes
+    if others := ", ".join(sorted(set(options.rest_of_stack) - restored)):
+        warning = f"The other services of the stack are not restored, and keep their present data: {others}"
+        first = msgspec.structs.replace(first, warnings=[*first.warnings, warning])
+    return [first, *rest]
 
 
 def location_of(view: View, member: int) -> str:
@@ -233,7 +297,7 @@ def instance_warnings(present: Expanded, saved: SavedInstance, options: RestoreO
 def check_overwritable(existing: Existing, options: RestoreOptions) -> None:
     """Raise Invalid unless a restore may write into an existing volume."""
     remedy = f"To overwrite it anyway, add --overwrite-volume {existing.label}"
-    if existing.elsewhere:
+    if existing.elsewhere and not (existing.is_shared and options.stack):  # A stack fetches its volumes.
         raise Invalid(f'Volume "{existing.label}" is on {existing.elsewhere}. Restore it there, or use --name')
     if existing.label in options.overwrite_volumes or (existing.is_same and not options.name):
         return
@@ -312,6 +376,14 @@ class Planner:
             self._names[manifest.instance.id] = options.name
         ids = {saved: view.find(INSTANCES.kind, name, options.project) for saved, name in self._names.items()}
         self._present = {saved: expand(view, id) for saved, id in ids.items() if id}
+        self._copies_stack = bool(options.stack) and options.is_copy
+        self._networks = {network.name: network for network in manifest.networks}
+        """The stack's own networks as they are to be, by their saved names."""
+        if self._copies_stack and manifest.instance:
+            stack = manifest.instance.stack
+            self._networks = {
+                saved.name: stack_copy.network_for(saved, stack, options.stack) for saved in manifest.networks
+            }
 
     def plan(self) -> Plan:
         """Return the plan for instances with their volumes, or for volumes alone."""
@@ -319,7 +391,10 @@ class Planner:
         if options.volume or self._manifest.instance is None:
             return Plan([self._volume(one, has_data=True) for one in self._manifest.select(options.volume)])
         named = self._manifest.instance
+        if not options.stack:
+            self._leave_out_rest_of_stack()
         spared = self._spare_former_members()
+        newcomers = self._check_stack() if options.stack else []
         self._manifest = self._manifest.with_others([one for one in self._manifest.others if one.id in self._names])
         for saved in self._manifest.instances:
             if saved.id in self._present:
@@ -327,7 +402,83 @@ class Planner:
         volumes = [self._volume(one, has_data=True) for one in self._manifest.volumes]
         volumes += [self._volume(one, has_data=False) for one in self._manifest.missing() if self._needs_own(one)]
         in_order = sorted(self._manifest.instances, key=_start_order)
-        return Plan(volumes, [self._instance(one, volumes, spared if one is named else []) for one in in_order])
+        instances = [self._instance(one, volumes, spared if one is named else []) for one in in_order]
+        networks = self._plan_networks(instances)
+        instances = [self._with_network_warnings(instance, networks) for instance in instances]
+        return Plan(volumes, instances, networks, bool(options.stack), newcomers)
+
+    def _leave_out_rest_of_stack(self) -> None:
+        """Restore a single service only with the instances that share its volumes."""
+        manifest = self._manifest
+        if any(instance.stack for instance in manifest.instances):
+            self._manifest = manifest.with_others(manifest.sharing_volumes())
+            ids = {instance.id for instance in self._manifest.instances}
+            self._names = {id: name for id, name in self._names.items() if id in ids}
+            self._present = {id: present for id, present in self._present.items() if id in ids}
+
+    def _stack_for(self, saved: SavedInstance) -> str:
+        """Return the name of the stack that a saved instance is in after the restore of a whole stack, or ""."""
+        assert self._manifest.instance is not None
+        return saved.stack and stack_copy.renamed(saved.stack, self._manifest.instance.stack, self._options.stack)
+
+    def _check_stack(self) -> list[Expanded]:
+        """Refuse to mix a stack with something else, and return the instances that have joined it since the backup."""
+        options = self._options
+        ids = stacks.instance_ids(self._view, options.project, options.stack)
+        if ids and not options.replace:
+            raise AlreadyExists(f'Stack "{options.stack}" exists. Use --replace to overwrite it, or --name for a copy')
+        if len(set(self._names.values())) < len(self._names):
+            raise Invalid(f'Two instances would have the same name in stack "{options.stack}". Rename one first')
+        for saved in self._manifest.instances:
+            present = self._present.get(saved.id)
+            if present and saved.stack and stacks.name_of(present.record) != self._stack_for(saved):
+                raise AlreadyExists(
+                    f'Instance "{present.name}" exists, and is not in stack "{self._stack_for(saved)}". Set its '
+                    f"{STACK} if it belongs there, or use --name for a copy"
+                )
+        restored = {present.id for present in self._present.values()}
+        return [expand(self._view, id) for id in ids if id not in restored]
+
+    def _plan_networks(self, instances: Sequence[PlannedInstance]) -> NetworkPlan:
+        """Plan the networks of a whole stack, or of services that return to their own stack."""
+        options = self._options
+        if options.is_copy and not options.stack:
+            return NetworkPlan()
+        devices = [device for instance in instances for device in self._devices(instance.spec).values()]
+        returning = [] if options.is_copy else [instance for instance in instances if not instance.is_replaced]
+        planned = stack_networks.plan(
+            self._view,
+            options.project,
+            self._manifest,
+            list(self._networks.values()),
+            devices,
+            {instance.saved.own.name: instance.spec.name for instance in returning},
+            may_renumber=bool(options.stack) and options.may_edit_networks,
+        )
+        has_own = network_project(self._view, options.project) == options.project
+        if has_own and (options.may_create_networks or not (planned.created or planned.acls)):
+            return planned
+        if options.stack and not has_own and self._networks:
+            raise Invalid(
+                f'The stack has networks of its own, which project "{options.project}" cannot have. Use a project '
+                "with features.networks=true"
+            )
+        if options.stack and has_own:
+            raise Forbidden("not authorized: the stack's networks must be created again: ask an administrator")
+        return NetworkPlan()
+
+    def _with_network_warnings(self, instance: PlannedInstance, networks: NetworkPlan) -> PlannedInstance:
+        created = {network.name for network in networks.created}
+        nics = {name: nic for name, nic in instance.spec.devices.items() if nic.get("network") not in created}
+        missing = missing_networks(self._view, instance.spec.project, nics)
+        if missing and instance.starts:  # The other services would run without this one.
+            raise Invalid(f'Cannot start "{instance.spec.name}": {missing[0]}. Create it first, or use --no-start')
+        return replace(instance, warnings=[*instance.warnings, *missing])
+
+    def _devices(self, spec: InstanceSpec) -> Devices:
+        """Return the devices of an instance together with those of its profiles."""
+        profiles = [profile for _id, profile in find_profiles_for_create(self._view, spec.project, spec.profiles or [])]
+        return apply_profiles(profiles, {}, spec.devices)[1]
 
     def _spare_former_members(self) -> list[str]:
         """Leave the instances that no longer attach a shared volume out of a restore in place, and return warnings."""
@@ -337,18 +488,28 @@ class Planner:
         warnings = []
         for other in manifest.others if self._options.replace else ():
             present = self._present.get(other.id)
-            if present and shared.isdisjoint(disk.name for disk in disks.of_instance(self._view, present)):
+            is_in_stack = bool(self._options.stack and other.stack)
+            if (
+                present
+                and not is_in_stack
+                and shared.isdisjoint(disk.name for disk in disks.of_instance(self._view, present))
+            ):
                 del self._names[other.id], self._present[other.id]
                 warnings.append(f"Instance {present.name} no longer shares its volumes, and is not restored")
         return warnings
 
     def _instance(self, saved: SavedInstance, volumes: Sequence[PlannedVolume], warnings: list[str]) -> PlannedInstance:
         spec = self._spec(saved, volumes)
-        warnings = [*warnings, *missing_networks(self._view, spec.project, spec.devices)]
+        warnings = [*warnings]
+        if self._copies_stack:
+            networks = {name: network.name for name, network in self._networks.items()}
+            spec, losses = stack_copy.isolated(spec, self._devices(spec), saved, self._stack_for(saved), networks)
+            warnings += losses
+        starts = self._options.start and saved.was_running
         if present := self._present.get(saved.id):
             warnings += instance_warnings(present, saved, self._options)
-            return PlannedInstance(saved, spec, present.id, True, [*self._losses(present, spec), *warnings])
-        return PlannedInstance(saved, spec, str(uuid.uuid4()), warnings=warnings)
+            return PlannedInstance(saved, spec, present.id, True, [*self._losses(present, spec), *warnings], starts)
+        return PlannedInstance(saved, spec, str(uuid.uuid4()), warnings=warnings, starts=starts)
 
     def _losses(self, present: Expanded, spec: InstanceSpec) -> list[str]:
         """Describe the volumes and the snapshot schedule that an instance loses with the saved configuration."""

@@ -47,9 +47,10 @@ _DROPPED_KEYS = (
     "raw.lxc",
     "security.protection.",
     "snapshots.",
+    "stack.",
     "updates.",
 )
-"""Prefixes of the keys that would give the copy a network, replicas or snapshots, or keep it alive."""
+"""Prefixes of the keys that would give the copy a network, a stack, replicas or snapshots, or keep it alive."""
 
 
 class RestoreTests:

@@ -130,6 +130,7 @@ class InstanceRef(Record, frozen=True):
     id: str = ""
     name: str = ""
     was_running: bool = False
+    stack: str = ""
 
 
 class Backup(Record, frozen=True):
@@ -145,6 +146,7 @@ class Backup(Record, frozen=True):
         added: Bytes that the repository did not have yet, before compression.
         is_missing: The backup has disappeared from the repository.
         group: All its instances, if it has several.
+        stack: The stack that the listing instance was in, or "". The backup has all instances of that stack.
     """
 
     id: str = ""
@@ -157,6 +159,7 @@ class Backup(Record, frozen=True):
     was_running: bool = False
     is_missing: bool = False
     group: list[InstanceRef] = []
+    stack: str = ""
 
     @property
     def order(self) -> tuple[int, float]:
@@ -169,7 +172,12 @@ def listings(series: Series, backup: Backup) -> list[tuple[Series, Backup]]:
     return [
         (
             replace(series, subject=one.id, name=one.name),
-            replace(backup, id=f"{backup.id}-{number}" if number else backup.id, was_running=one.was_running),
+            replace(
+                backup,
+                id=f"{backup.id}-{number}" if number else backup.id,
+                was_running=one.was_running,
+                stack=one.stack,
+            ),
         )
         for number, one in enumerate(backup.group)
     ] or [(series, backup)]

@@ -5,7 +5,7 @@ profile or a subnet affects more ports than fit into a transaction, all are vali
 The forwards that are bound to an instance change together with its ports.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 
 import msgspec
@@ -106,6 +106,28 @@ def prefer(tx: Tx, id: str, addresses: Mapping[str, list[str]]) -> None:
     ]
     if released:
         tx.put(PORT_INDEX, id, PortIndex(released=released))
+
+
+def give_back(tx: Tx, addresses: Mapping[str, Mapping[str, list[str]]], others: Collection[str]) -> None:
+    """Give the NICs of stopped instances the IP addresses that they had in a backup, unless another NIC has those.
+
+    Args:
+        addresses: The addresses by instance ID and device.
+        others: The IDs of further stopped instances, which give up any of these addresses.
+    """
+    wanted = {address for nics in addresses.values() for own in nics.values() for address in own}
+    changed = []
+    for id in [*addresses, *others]:
+        for device, port in ports_of(tx, id).items():
+            own = addresses.get(id, {}).get(device)
+            if own != port.addresses and (own or wanted.intersection(port.addresses)):
+                port_addresses.store(tx, port, None)
+                changed.append(id)
+                index = tx.get(PORT_INDEX, id) or PortIndex()
+                released = [*port_addresses.as_released(port, own or []), *index.released]
+                tx.put(PORT_INDEX, id, msgspec.structs.replace(index, released=released))
+    for id in dict.fromkeys(changed):
+        require_all(tx, id)
 
 
 def check_new_macs(view: View, id: str, given: dict[str, str]) -> None:

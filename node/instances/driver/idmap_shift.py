@@ -261,7 +261,9 @@ class VolumeShifter:
         """Return whether a volume has another ID map than `wanted`, or raise if the instance cannot use it now."""
         volume = self._find(id)[0]
         holder = self._node.locks.holder(id)
-        if holder in (Action.RESTORE, Action.RECOVER) or volume_snapshots.is_being_restored(self._node.local_state, id):
+        # The restore of a stack starts its instances itself, before it releases the locks.
+        is_awaited = self._node.locks.other_holder(id) in (Action.RESTORE, Action.RECOVER)
+        if is_awaited or volume_snapshots.is_being_restored(self._node.local_state, id):
             raise DriverError(
                 f'Storage volume "{volume.name}" is being restored: try again when the restore has finished'
             )

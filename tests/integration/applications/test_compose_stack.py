@@ -181,14 +181,12 @@ def test_stack_survives_an_evacuation_a_dead_host_and_its_deletion(
     failover.discard_diverged(api)
 
     backed_up = client.stored()
-    for service in ("web", "db"):
-        offsite.backup(api, "run", scope, "--to=remote", f"shop-{service}")
+    offsite.backup(api, "run", scope, "--to=remote", "shop")
     compose(api, path, "down", scope, "--volumes")
     assert not api.get(f"/1.0/instances?project={project}")
-    for service in ("web", "db"):
-        assert "can start once it is created again" in offsite.backup(api, "restore", scope, f"shop-{service}")
-    compose(api, path, *up)
+    offsite.backup(api, "restore", scope, "shop")
     with client.writing():
         assert client.stored() >= backed_up
+    assert "Nothing to change" in compose(api, path, *up)
     assert len(json.loads(compose(api, path, "ps", scope, "--format=json"))) == 4
     compose(api, path, "down", scope, "--volumes")

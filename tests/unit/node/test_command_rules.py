@@ -73,16 +73,16 @@ ROW: dict[str, Any] = (
     | _fields("size used added index replica_age", 1)
     | _fields("instances opens_as volumes uncovered diverged copies permissions used_by ports changes events", [])
     | _fields("config identities devices", {})
-    | _fields("damage certificate source", "")
+    | _fields("damage certificate source stack", "")
     | {"id": FINGERPRINT, "identity": f"tls/{FINGERPRINT}", "authentication_method": "tls"}
     | {"author": f"certificate:{FINGERPRINT}", "author_name": NAME, "member": 77}
     | {"state": {"health": {"status": "unhealthy", "failures": 3, "message": TEXT}}}
 )
 """An object with the fields of all lists, and values that are hard to print."""
-STEP = ROW | {"action": "overwrite", "path": "", "keeps_snapshot": False, "warnings": []}
+STEP = ROW | {"action": "overwrite", "path": "", "keeps_snapshot": False, "starts": False, "warnings": []}
 RESPONSES: dict[str, Any] = {
     "/1.0": {"environment": {"certificate": generate().certificate, "addresses": [ADDRESS]}, "config": {}},
-    "/1.0/backup-status": {"subjects": [ROW | {"status": "OK"}]},
+    "/1.0/backup-status": {"subjects": [ROW | {"status": "OK", "message": ""}]},
     "/1.0/metadata/configuration": {"entities": {"server": {"entitlements": [ROW]}}},
     "/1.0/cluster/members/[^/]+/evacuation": {"instances": [ROW], "addresses": [ROW]},
     "/1.0/metadata/storage-drivers": list(DRIVERS.values()),

@@ -1,0 +1,87 @@
+"""Make the copy of a whole stack harmless: it shares nothing with the live stack that either could write to.
+
+The copy gets overlays of its own, with the same subnets. On those, its services keep their names and addresses, so
+they find each other just as their files say, and cannot find the live services. Every other way out is closed.
+Rejected: leaving a NIC on a shared network, where a name or an address in the copy's files leads to the live database.
+"""
+
+import hashlib
+import re
+from collections.abc import Mapping
+from dataclasses import replace
+
+from lxdnode.drivers.config import is_true, split_list
+from lxdnode.drivers.network import dns_aliases
+from lxdnode.node.instances.db import InstanceSpec
+from lxdnode.node.offsite_backups.manifest import SavedInstance, SavedNetwork
+from lxdnode.node.records.instance_keys import STACK
+
+_EXCLUSIVE_DEVICES = ("infiniband", "nic", "pci", "proxy", "unix-block", "usb")
+
+
+def renamed(name: str, stack: str, new: str) -> str:
+    """Return the name of an instance, a volume or a further stack in the copy `new` of `stack`.
+
+    In the copy `trial` of `shop`, `shop-db` becomes `trial-db`, `shop_rows` `trial_rows`, and `cache` `trial-cache`.
+    """
+    if stack == new:
+        return name
+    return new + name.removeprefix(stack) if re.match(f"{re.escape(stack)}([-_]|$)", name) else f"{new}-{name}"
+
+
+def network_for(saved: SavedNetwork, stack: str, new: str) -> SavedNetwork:
+    """Return the overlay that stands for a saved one in the copy `new` of `stack`. Its name has at most 15 letters."""
+    if stack == new:
+        return saved
+    digest = hashlib.sha256(f"{new}/{saved.name}".encode()).hexdigest()[:6]
+    config = saved.config | {STACK: renamed(saved.config[STACK], stack, new)}
+    return SavedNetwork(f"{new[:8]}-{digest}", saved.description, config)
+
+
+def isolated(
+    spec: InstanceSpec,
+    devices: Mapping[str, Mapping[str, str]],
+    saved: SavedInstance,
+    stack: str,
+    networks: Mapping[str, str],
+) -> tuple[InstanceSpec, list[str]]:
+    """Return the specification of an instance in the copy of a stack, and a warning for each thing that it loses.
+
+    Args:
+        spec: The instance as a single copy, which has nothing that identifies the original.
+        devices: Its devices together with those of its profiles.
+        stack: The name of its new stack, or "".
+        networks: The names of the copy's overlays, by the names of the saved ones.
+    """
+    config = {**spec.config, **({STACK: stack} if stack else {})}
+    own = dict(spec.devices)
+    addresses = {}
+    warnings = []
+    for name, device in devices.items():
+        original = saved.expanded_devices.get(name, {})
+        if original.get("type") == "nic" and original.get("network") in networks:
+            own[name] = _with_alias(original, saved.own.name, spec.name) | {"network": networks[original["network"]]}
+            addresses[name] = saved.own.overlay_addresses.get(name, [])
+            key = f"volatile.{name}.hwaddr"  # An IPv6 address follows from it.
+            config |= {key: saved.own.config[key]} if key in saved.own.config else {}
+        elif device["type"] in _EXCLUSIVE_DEVICES:
+            own[name] = {"type": "none"}
+            what = f"on {device['network']}" if "network" in device else device.get("listen") or device["type"]
+            warnings.append(f'The device "{name}" ({what}) is left out, so that the copy cannot disturb the original')
+        elif _is_writable_outside(device):
+            own[name] = {**device, "readonly": "true"}
+            warnings.append(f"{device['source']} is mounted read-only, because the original writes to it")
+    return replace(spec, config=config, devices=own, overlay_addresses=addresses), warnings
+
+
+def _with_alias(nic: Mapping[str, str], name: str, new_name: str) -> dict[str, str]:
+    """Return a NIC that also has the name of the original instance, if it can have aliases at all."""
+    aliases = split_list(nic.get(dns_aliases.KEY, ""))
+    if not aliases or name in (*aliases, new_name):
+        return dict(nic)
+    return {**nic, dns_aliases.KEY: ",".join([*aliases, name.lower()])}
+
+
+def _is_writable_outside(device: Mapping[str, str]) -> bool:
+    is_outside = device["type"] == "disk" and device.get("source", "").startswith(("/", "ceph:", "cephfs:"))
+    return is_outside and not is_true(device.get("readonly"))
