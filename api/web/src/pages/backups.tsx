@@ -28,13 +28,14 @@ import { FileBrowser } from "./files";
 const SAMPLE = 30;
 const SCHEDULE = "backups.schedule";
 const GROUP: Column<OffsiteBackup> = { title: "Together with", text: (row) => row.group.join(", "), minor: true };
+const STACK: Column<{ stack: string }> = { title: "Stack", text: (row) => row.stack };
 const URGENCY = ["Failed", "Suspect", "Overdue", "Unscheduled", "Pending", "OK", "Excluded"];
 const NEEDS_ATTENTION = URGENCY.slice(0, 4);
 const DESCRIPTIONS = /^Backing up |backup target$|off-site backup$|^Testing backup$/;
 
 type Subject = Pick<BackupSubject, "kind" | "project" | "name" | "pool">;
 
-function nameOf({ kind, name, pool }: Subject): string {
+function nameOf({ kind, name, pool }: Subject | RestoreChange): string {
   if (kind === "configuration") return "configuration";
   return `${kind} ${kind === "volume" ? `${pool}/${name}` : format.shorten(name)}`;
 }
@@ -229,6 +230,7 @@ function Status({ isAll = false, only }: { isAll?: boolean; only?: (row: Subject
               }
               columns={[
                 ...(only ? [] : [{ title: "Object", text: nameOf }]),
+                ...(!only && rows.some((row) => row.stack) ? [STACK] : []),
                 ...(isAll ? [PROJECT] : []),
                 { title: "Target", text: (row) => row.target, minor: true },
                 {
@@ -291,6 +293,7 @@ function Stored({
           empty={<Empty title="No backups yet">A backup appears here when it is complete.</Empty>}
           columns={[
             { title: "Object", text: nameOf },
+            ...(backups.some((row) => row.stack) ? [STACK] : []),
             ...(isAll ? [PROJECT] : []),
             { title: "Taken", render: (row) => format.time(row.created_at) },
             { title: "Status", text: (row) => row.status, render: (row) => <Badge>{row.status}</Badge> },
@@ -340,6 +343,8 @@ const ACTIONS = {
   overwrite: "Overwrite",
   attach: "Attach the existing",
   "create-empty": "Create an empty",
+  stop: "Stop",
+  skip: "Do not restore the",
 };
 
 function describe(change: RestoreChange): string {
@@ -350,6 +355,7 @@ function describe(change: RestoreChange): string {
     change.location && ` on ${change.location}`,
     change.used_by.length ? `, which also serves ${change.used_by.join(", ")}` : "",
     change.keeps_snapshot ? ", after taking a snapshot" : "",
+    change.starts ? ", and start it" : "",
     ...change.warnings.map((warning) => `. Warning: ${warning}`),
   ].join("");
 }
@@ -487,10 +493,17 @@ function RestoreFile({ backup, volume, file, entry }: FileProps) {
   );
 }
 
+/** The choice of what to restore that stands for the whole stack. The others are "" and POOL/VOLUME. */
+const WHOLE_STACK = "stack";
+
 function Restore({ backup }: { backup: OffsiteBackup }) {
   const restore = ({ text, flag, form }: Values) => {
+    const isStack = text("what") === WHOLE_STACK;
     const body = {
-      ...Object.fromEntries(["name", "project", "pool", "volume"].map((key) => [key, text(key)])),
+      ...Object.fromEntries(["name", "project", "pool"].map((key) => [key, text(key)])),
+      volume: isStack ? "" : text("what"),
+      stack: isStack,
+      start: flag("start"),
       replace: text("mode") === "replace",
       no_snapshot: flag("no_snapshot"),
       overwrite_volumes: form.getAll("overwrite_volumes"),
@@ -502,12 +515,12 @@ function Restore({ backup }: { backup: OffsiteBackup }) {
     <DialogAction
       label="Restore"
       name={`Restore backup ${titleOf(backup)}`}
-      title={`Restore ${nameOf(backup)} as of ${format.time(backup.created_at)}`}
+      title={`Restore ${backup.stack ? `stack ${backup.stack}` : nameOf(backup)} as of ${format.time(backup.created_at)}`}
       run={restore}
       result={ask}
     >
       {backup.status === "Suspect" && <Notice kind="warn">The target is damaged, and this backup may be too.</Notice>}
-      {backup.group.length > 0 && (
+      {backup.group.length > 0 && !backup.stack && (
         <p>
           This also restores {backup.group.join(", ")}, unless you keep the existing volumes, or choose one volume or
           file.
@@ -520,7 +533,10 @@ function Restore({ backup }: { backup: OffsiteBackup }) {
 
 function RestoreFields({ backup }: { backup: OffsiteBackup }) {
   const [mode, setMode] = useState("new");
-  const [volume, setVolume] = useState("");
+  const [what, setWhat] = useState(backup.stack ? WHOLE_STACK : "");
+  const [typedName, setName] = useState<string>();
+  const isStack = what === WHOLE_STACK;
+  const volume = isStack ? "" : what;
   const members = useTargets();
   const { may } = useScope();
   const projects = (useApi<Named[]>(urls.projects.expanded).data ?? [])
@@ -528,19 +544,38 @@ function RestoreFields({ backup }: { backup: OffsiteBackup }) {
     .filter((name) => may("create", kindOf(backup), name));
   const pools = useApi<Named[]>(useScope().api(urls.pools.expanded)).data?.map((one) => one.name) ?? [];
   const volumes = volumesOf(backup);
-  const noun = volume ? "volume" : backup.kind;
-  const saved = volume ? volume.slice(volume.indexOf("/") + 1) : backup.name;
+  const noun = isStack ? "stack" : volume ? "volume" : backup.kind;
+  const saved = isStack ? backup.stack : volume ? volume.slice(volume.indexOf("/") + 1) : backup.name;
+  const name = typedName ?? saved;
+  const wholes: [string, string][] = backup.stack
+    ? [
+        [WHOLE_STACK, `The whole stack ${backup.stack}`],
+        ["", `Only instance ${backup.name}`],
+      ]
+    : [["", "The instance"]];
   const asBefore: [string, string] = ["", "As in the backup"];
   return (
     <>
-      {volumes.length > 0 && (
+      {(volumes.length > 0 || backup.stack) && (
         <Select
           label="What"
-          name="volume"
-          options={[["", "The instance"], ...volumes.map((one): [string, string] => [one, `Only volume ${one}`])]}
-          value={volume}
-          onChange={(event) => setVolume(event.target.value)}
+          name="what"
+          options={[...wholes, ...volumes.map((one): [string, string] => [one, `Only volume ${one}`])]}
+          value={what}
+          onChange={(event) => {
+            setWhat(event.target.value);
+            setName(undefined);
+          }}
         />
+      )}
+      {backup.stack && (
+        <p>
+          {!isStack
+            ? "The other services of the stack keep their present data."
+            : name === saved
+              ? `This restores ${[backup.name, ...backup.group].sort().join(", ")} from one moment, with the stack's networks and its address.`
+              : "This makes a copy with networks of its own. It gets no address and no port of the original."}
+        </p>
       )}
       <Select
         label="How"
@@ -554,12 +589,20 @@ function RestoreFields({ backup }: { backup: OffsiteBackup }) {
         onChange={(event) => setMode(event.target.value)}
       />
       <Input
-        key={saved}
         label={mode === "new" ? "New name" : `Existing ${noun}`}
         name="name"
-        defaultValue={saved}
+        value={name}
+        onChange={(event) => setName(event.target.value)}
         required
       />
+      {isStack && (
+        <Check
+          key={String(name === saved)}
+          label="Start the services that were running"
+          name="start"
+          defaultChecked={name === saved}
+        />
+      )}
       {mode === "new" && (
         <>
           <Select label="Into project" name="project" options={[asBefore, ...projects]} />
@@ -575,8 +618,8 @@ function RestoreFields({ backup }: { backup: OffsiteBackup }) {
         <>
           <Check label="Keep no snapshot of what is overwritten" name="no_snapshot" />
           <p>
-            The {noun} must be {noun === "volume" ? "unused" : "stopped"}. Its present state is kept as a snapshot for
-            seven days.
+            The {noun} {isStack ? "is stopped first" : `must be ${noun === "volume" ? "unused" : "stopped"}`}. Its
+            present state is kept as a snapshot for seven days.
           </p>
         </>
       )}
