@@ -78,13 +78,17 @@ async def create_listener(request: ApiRequest, create: Callable[[Tx], str]) -> s
     Raises:
         Invalid: Another machine has the address.
     """
-    view = await request.view()
     address = await request.node.store.evaluate(create)  # A client may have only its own addresses probed.
-    if not view.get(HOLDINGS, address) and await trio.to_thread.run_sync(is_in_use, address):
-        raise Invalid(f"The listen address {address} is in use by a machine on the network. Choose an unused address")
+    await check_unanswered(request, address)
     await request.transact(create, pure=True)
     await moves.wait_until_applied(request.node, address)
     return address
+
+
+async def check_unanswered(request: ApiRequest, address: str) -> None:
+    """Raise Invalid if another machine answers for a listen address that the cluster does not hold yet."""
+    if not request.node.store.view().get(HOLDINGS, address) and await trio.to_thread.run_sync(is_in_use, address):
+        raise Invalid(f"The listen address {address} is in use by a machine on the network. Choose an unused address")
 
 
 @_read("GET", _ONE, response=NetworkForward)

@@ -45,6 +45,7 @@ _MODULES = {
     "store": "database",
     "trash": "trash",
     "ui": "ui",
+    "unprotect": "protect",
     "update": "updates",
     "usage": "disk_usage",
     "version": "daemon",

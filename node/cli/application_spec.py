@@ -13,8 +13,6 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from posixpath import normpath
 
-from lxdnode.node.cli.protection import FAILOVER
-
 Devices = dict[str, dict[str, str]]
 
 _MAX_DEVICE_NAME = 27
@@ -33,6 +31,10 @@ class Port:
     container: str
     protocol: str = "tcp"
     address: str = ""
+
+    def is_for(self, fixed_address: str) -> bool:
+        """Return whether the port goes on a fixed address. A port that names another address is not meant for all."""
+        return bool(fixed_address) and self.address in ("", "0.0.0.0", "::", fixed_address)
 
 
 @dataclass(frozen=True)
@@ -70,13 +72,13 @@ def devices(ports: Iterable[Port] = (), mounts: Iterable[Volume | Tmpfs] = ()) -
     return result
 
 
-def config(environment: Mapping[str, str], *, protect: bool = False) -> dict[str, str]:
-    """Return the instance keys for variables and, with `protect`, for failover."""
+def config(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the instance keys for variables."""
     keys = {f"environment.{name}": value for name, value in environment.items() if value}
     empty = sorted(name for name, value in environment.items() if not value)
     if empty:  # The API takes an empty value for the removal of a key.
         keys["oci.empty_variables"] = shlex.join(empty)
-    return keys | ({FAILOVER: "true"} if protect else {})
+    return keys
 
 
 def _proxy(port: Port) -> tuple[str, dict[str, str]]:

@@ -13,9 +13,14 @@ from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.init_questions import DEFAULT_PORT, OVERLAY, PREALLOCATED, TRASH_DAYS
 from lxdnode.node.cli.output import progress
-from lxdnode.node.cli.protection import THRESHOLD, pool_problems
 from lxdnode.node.cli.storage_drivers import Drivers
-from lxdnode.node.settings.keys import HEALING_THRESHOLD, TRASH_RETENTION, is_wildcard, with_port
+from lxdnode.node.settings.keys import (
+    HEALING_THRESHOLD,
+    RECOMMENDED_HEALING_THRESHOLD,
+    TRASH_RETENTION,
+    is_wildcard,
+    with_port,
+)
 
 _POOL = "default"
 
@@ -231,7 +236,7 @@ def _recommended(client: Client, options: _AutoOptions, member: str | None) -> p
         "profiles": [{"name": "default", "devices": devices}],
     }
     if member is not None:
-        config[HEALING_THRESHOLD] = THRESHOLD
+        config[HEALING_THRESHOLD] = RECOMMENDED_HEALING_THRESHOLD
         document["cluster"] = {"enabled": True, "server_name": member}
     return document
 
@@ -263,7 +268,12 @@ def limitations(document: preseed.Preseed, drivers: Drivers) -> list[str]:
     """Return what would keep the instances of a new server from failing over with their addresses, with remedies."""
     notes = []
     for pool in document.get("storage_pools", ()):
-        notes += pool_problems(pool, drivers, "Instances on it cannot fail over, which needs btrfs, ZFS or Ceph")
+        driver = drivers[pool["driver"]]
+        if not (driver["replicated"] or driver["shared"]):
+            notes.append(
+                f'the pool "{pool["name"]}" cannot be replicated. Instances on it cannot fail over, which needs btrfs, '
+                "ZFS or Ceph"
+            )
     for network in document.get("networks", ()):
         if network["type"] == "bridge":
             notes.append(
@@ -272,7 +282,8 @@ def limitations(document: preseed.Preseed, drivers: Drivers) -> list[str]:
             )
     is_founder = "cluster" in document and "server_address" not in document["cluster"]
     if is_founder and HEALING_THRESHOLD not in document["config"]:
-        notes.append(f"failover is off. To switch it on, run: lxc config set {HEALING_THRESHOLD}={THRESHOLD}")
+        command = f"lxc config set {HEALING_THRESHOLD}={RECOMMENDED_HEALING_THRESHOLD}"
+        notes.append(f"failover is off. To switch it on, run: {command}")
     return notes
 
 

@@ -17,9 +17,8 @@ from lxdnode.node.cli import installed_lxd, pool_source, storage_drivers
 from lxdnode.node.cli.client import ApiError, Client
 from lxdnode.node.cli.join import choose_disk, confirm_certificate, decode_token, fetch_certificate
 from lxdnode.node.cli.preseed import Preseed
-from lxdnode.node.cli.protection import THRESHOLD
 from lxdnode.node.cli.storage_drivers import Driver
-from lxdnode.node.settings.keys import HEALING_THRESHOLD, TRASH_RETENTION, with_port
+from lxdnode.node.settings.keys import HEALING_THRESHOLD, RECOMMENDED_HEALING_THRESHOLD, TRASH_RETENTION, with_port
 
 DEFAULT_PORT = 8443
 PREALLOCATED = {"source.preallocate": "true"}
@@ -251,7 +250,7 @@ def _ask_trash() -> _Config:
 
 def _ask_failover() -> _Config:
     question = "Would you like the instances that you protect to fail over, once the cluster has three members?"
-    return {HEALING_THRESHOLD: THRESHOLD} if click.confirm(question, default=True) else {}
+    return {HEALING_THRESHOLD: RECOMMENDED_HEALING_THRESHOLD} if click.confirm(question, default=True) else {}
 
 
 def _ask_optional(question: str, is_secret: bool = False) -> str:

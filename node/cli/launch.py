@@ -11,7 +11,7 @@ from urllib.parse import quote, urlencode
 
 import click
 
-from lxdnode.node.cli import application_spec, protection
+from lxdnode.node.cli import application_spec, protect
 from lxdnode.node.cli.application_spec import Devices, Port, Volume
 from lxdnode.node.cli.arguments import parse_settings, project_option, report_change
 from lxdnode.node.cli.client import ApiError, Client, state_directory
@@ -29,6 +29,7 @@ _WATCH_TIME = 1.5
 """Seconds after its start within which a program counts as having exited at once."""
 _POLL_INTERVAL = 0.1
 _LAST_LINES = 20
+_ADDRESS_HELP = "an unused address of the members' subnet, on which the ports are published instead of the member."
 
 
 def parse_port(text: str) -> Port:
@@ -104,7 +105,8 @@ def base_devices(inherited: Devices, pool: str | None, network: str | None) -> t
     help="Attach a custom volume of the container's pool, and create it if it is missing. Can be repeated.",
 )
 @click.option("-e", "--env", multiple=True, metavar="NAME[=VALUE]", help="An environment variable. Can be repeated.")
-@click.option("--protect", is_flag=True, help="Start the container on another member if its own fails.")
+@click.option("--protect", "protects", is_flag=True, help='Set up failover and backups, as "lxd-node protect" does.')
+@click.option("--address", metavar="ADDRESS", callback=protect.parse_address, help=f"With --protect: {_ADDRESS_HELP}")
 @click.option("-s", "--storage", "--pool", "pool", help="The storage pool, instead of that of the profiles.")
 @click.option("-n", "--network", help="The managed network, instead of that of the profiles.")
 @click.option("--target", help="The cluster member, or @GROUP.")
@@ -121,7 +123,8 @@ def launch(
     publish: tuple[str, ...],
     volumes: tuple[str, ...],
     env: tuple[str, ...],
-    protect: bool,
+    protects: bool,
+    address: str,
     pool: str | None,
     network: str | None,
     target: str | None,
@@ -137,8 +140,10 @@ def launch(
 
     If a step fails, or the program fails at once, the container and its new volumes are deleted again.
     """
+    if address and not protects:
+        raise click.UsageError("--address needs --protect")
     body: dict[str, Any] = {"name": name, "source": image_source(reference), "profiles": profiles or None}
-    body["config"] = parse_settings(config) | application_spec.config(parse_variables(env, os.environ), protect=protect)
+    body["config"] = parse_settings(config) | application_spec.config(parse_variables(env, os.environ))
     if arguments:
         body["config"]["oci.command"] = shlex.join(arguments)
     client = Client(state_directory(directory))
@@ -146,16 +151,28 @@ def launch(
     try:
         devices, pool = base_devices(launcher.profile_devices(profiles), pool, network)
         mounts = [parse_volume(text, pool) for text in volumes]
-        devices |= application_spec.devices(map(parse_port, publish), mounts)
+        ports = list(map(parse_port, publish))
+        application_spec.devices(ports)  # This also validates the ports that get no device.
+        devices |= application_spec.devices((port for port in ports if not port.is_for(address)), mounts)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
-    if protect:
-        protection.require(name, protection.cluster_problems(client))
+    if protects:
+        if problems := protect.failover_problems(client, project, [pool]):
+            raise ApiError("\n  ".join([f"Cannot protect {name}:", *problems]))
+        body["config"]["cluster.failover"] = "true"  # Only then may it attach a volume of a protected instance.
+    forwarded = [
+        {"protocol": port.protocol, "listen_port": port.host, "target_port": port.container}
+        for port in dict.fromkeys(ports)
+        if port.is_for(address)
+    ]
     with launcher.undo:
         launcher.create(body, devices, mounts, target)
         outcome = f"Created {name}" if no_start else launcher.start()
+        operation = protects and protect.begin(client, project, name, {"address": address, "ports": forwarded})
         launcher.undo.pop_all()
     report_change(outcome, project)
+    if operation:
+        protect.finish(client, project, operation)
 
 
 class _Launcher:

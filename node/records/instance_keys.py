@@ -317,7 +317,7 @@ INSTANCE_KEYS = Table(
             "false",
             live=True,
             extension="container_protection_delete",
-            doc="Whether deleting the instance is refused",
+            doc="Whether the instance is locked against deletion",
         ),
         Key(
             "security.protection.shift",

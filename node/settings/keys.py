@@ -78,6 +78,7 @@ VM_VSOCK_BACKEND = "instances.vm.vsock_backend"
 HEALING_BOOT_GRACE = "cluster.healing_boot_grace"
 HEALING_RESTART_GRACE = "cluster.healing_restart_grace"
 MIN_HEALING_THRESHOLD = 5
+RECOMMENDED_HEALING_THRESHOLD = "30"
 
 
 @accepts("integer")

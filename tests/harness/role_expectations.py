@@ -104,7 +104,10 @@ _RULES = [
     (r"POST remote-images", "download images"),
     (r"GET metrics", "view metrics"),
     *_collection("projects", "project", ANYONE),
-    (r"GET (operations|events|trash|backup-status|offsite-backups|network-allocations|registries)", "view project"),
+    (
+        r"GET (operations|events|trash|backup-status|offsite-backups|network-allocations|registries|protection)",
+        "view project",
+    ),
     (r"GET (storage-pools(/x(/resources|/volumes)?)?|storage-volumes.*)", "view project"),
     (r"GET operations/x(/wait)?", "view operations"),
     (r"\w+ instances/x/(exec|logs.*)", "exec instances"),

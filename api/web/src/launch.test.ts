@@ -42,7 +42,7 @@ test("an existing volume decides the member, and a new one follows it", () => {
 test("fields that the source hides have no effect", () => {
   const fields = { sshKeys: "key", firmware: "bios", cpus: "2" };
   expect(plan(fields, { kind: "registry", reference: "nginx" }, "application").config).toEqual({ "limits.cpu": "2" });
-  expect(plan({ ...fields, keep: true }, { kind: "export", file })).toMatchObject({ config: {}, last: {} });
+  expect(plan({ ...fields, lock: true }, { kind: "export", file })).toMatchObject({ config: {}, last: {} });
 });
 
 test("an upload replaces no volume, and an existing ISO must be on the member", () => {
@@ -56,7 +56,8 @@ test.each<[Partial<Draft>, Source, string]>([
   [{ size: "2GiB" }, image, "lxc config device override web root size=2GiB --project p"],
   [{ target: "m1", volumes: [row("/d", "", "1GiB")] }, image, "create slow web-d size=1GiB --project p --target m1"],
   [{ volumes: [row("/d")] }, image, `--target "$(lxc list '^web$' -cL -fcsv --project p)"`],
-  [{ keep: true }, image, "lxc config set web security.protection.delete=true"],
+  [{ protect: true }, image, "lxd-node protect web --project p"],
+  [{ lock: true }, image, "lxc config set web security.protection.delete=true"],
   [{}, { kind: "registry", reference: "nginx" }, "lxd-node launch nginx web --no-start"],
   [{ pool: "fast" }, { kind: "export", file }, "lxc import old web --storage fast"],
   [{}, { kind: "backup", id: "1a", of: "db" }, "lxd-node backup restore db --backup 1a --name web"],

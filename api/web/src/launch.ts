@@ -1,7 +1,7 @@
 /** Turn the launch form into a plan of requests, and a plan into the equivalent commands. */
 
 import type { Config, Devices, Volume } from "./api/types";
-import { FAILOVER, KEEP, SCHEDULE } from "./protection";
+import { FAILOVER, LOCK, SCHEDULE } from "./protection";
 import * as settings from "./instanceConfig";
 
 export type Source =
@@ -32,9 +32,9 @@ export const BLANK = {
   sshUser: "",
   userData: "",
   command: "",
-  failover: false,
+  protect: false,
   backups: false,
-  keep: false,
+  lock: false,
   start: true,
 };
 export type Draft = typeof BLANK;
@@ -56,8 +56,7 @@ export interface Plan {
   upload?: { file: File; pool: string; name: string };
   /** The devices that attach the new volumes and the upload. */
   later: Devices;
-  /** The other instances that must get failover, because they share its volumes. */
-  group: string[];
+  protect: boolean;
   /** The keys that are set last, because they would hinder the deletion after a failure. */
   last: Config;
   start: boolean;
@@ -102,7 +101,8 @@ function configOf(draft: Draft, source: Source, workload: settings.Workload): Co
     ...(workload !== "vm" && settings.variableKeys(draft.variables, workload)),
     ...(hasCloudInit && sshKeys(draft.sshUser.trim() || "root", draft.sshKeys)),
     ...(hasCloudInit && { "cloud-init.user-data": draft.userData }),
-    [FAILOVER]: draft.failover ? "true" : "",
+    // Only with this key may it attach the volume of a protected instance.
+    [FAILOVER]: draft.protect ? "true" : "",
   });
 }
 
@@ -111,7 +111,7 @@ export function planOf(draft: Draft, source: Source, site: settings.Site, inheri
   const { name, target, pool, profiles, start } = draft;
   const isVm = site.workload === "vm";
   const [rootName] = settings.mainDevices(inherited).root;
-  const bare = { size: "", config: {}, devices: {}, volumes: [], later: {}, group: [], last: {} };
+  const bare = { size: "", config: {}, devices: {}, volumes: [], later: {}, protect: false, last: {} };
   const plan: Plan = { name, source, isVm, target, pool, rootName, profiles, start, ...bare };
   if (isComplete(source)) return plan;
 
@@ -142,7 +142,11 @@ export function planOf(draft: Draft, source: Source, site: settings.Site, inheri
     devices: { ...own, ...Object.fromEntries(added.filter((entry) => !isNew(entry))) },
     volumes,
     later: Object.fromEntries(added.filter(isNew)),
-    last: settings.withoutEmpty({ [SCHEDULE]: draft.backups ? "@daily" : "", [KEEP]: draft.keep ? "true" : "" }),
+    protect: draft.protect,
+    last: settings.withoutEmpty({
+      [SCHEDULE]: draft.backups && !draft.protect ? "@daily" : "",
+      [LOCK]: draft.lock ? "true" : "",
+    }),
   };
 }
 
@@ -203,7 +207,8 @@ export function commandsOf(plan: Plan, project: string, isClustered: boolean): s
     if (device !== plan.rootName)
       lines.push(line("lxc", "config", "device", "add", name, device, type, ...pairs(keys)));
   }
-  lines.push(...plan.group.flatMap((other) => set(other, { [FAILOVER]: "true" })), ...set(name, plan.last));
+  lines.push(...set(name, plan.last));
   if (plan.start) lines.push(line("lxc", "start", name));
+  if (plan.protect) lines.push(line("lxd-node", "protect", name));
   return lines.join("\n");
 }

@@ -7,7 +7,7 @@ with the project, and `executor` carries out the difference.
 import queue
 import re
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial, wraps
 from ipaddress import ip_address
@@ -15,6 +15,7 @@ from typing import Any
 
 import click
 
+from lxdnode.node.cli import protect as protection
 from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.compose import executor, local_files, plan
@@ -68,7 +69,7 @@ def compose() -> None:
 
 
 @compose.command()
-@click.option("--protect/--no-protect", default=None, help="Let the services fail over. By default, as before.")
+@click.option("--protect/--no-protect", default=None, help='Also do what "lxd-node protect" or "unprotect" does.')
 @click.option("--address", help='The external address for the ports, or "" for the hosts. By default, as before.')
 @click.option("--volume-size", default="", metavar="SIZE", help="The size of each new volume, such as 10GiB.")
 @click.option("--remove-orphans", is_flag=True, help="Delete the instances of services that are not in the file.")
@@ -94,8 +95,7 @@ def up(
     document = files.load(project.owner.stack)
     named_users = [name for name, one in document["services"].items() if re.search("[^0-9:]", str(one.get("user", "")))]
     site = project.observe(named_users)
-    if protect is None:
-        protect = plan.is_protected(project.owner, site, document["services"])
+    was_protected = plan.is_protected(project.owner, site)
     if address is None:
         address = plan.present_address(project.owner, site, document["services"])
     try:
@@ -105,7 +105,7 @@ def up(
     options = Options(
         owner=project.owner,
         directory=str(files.directory),
-        protect=protect,
+        protect=was_protected if protect is None else protect,
         address=address,
         volume_size=volume_size,
         is_remote=bool(project.client.remote and not project.client.remote.socket),
@@ -121,13 +121,22 @@ def up(
     orphans = () if remove_orphans else plan.orphans(stack, site)
     for note in (*stack.notes, *(f"{name} is not in the file. --remove-orphans deletes it" for name in orphans)):
         click.echo(escape_unprintable(f"Note: {note}"))
-    _show_plan(steps)
+    unprotects = was_protected and not options.protect
+    first = [f"unprotect stack {project.owner.stack}"] if unprotects else []
+    last = [f"protect stack {project.owner.stack}"] if options.protect and not was_protected else []
+    _show_plan([*first, *steps, *last])
+    if not dry_run and any((step.action, step.kind) == ("delete", "instance") for step in steps):
+        confirm(project.client, f"Carry this out in project {project.owner.project}?", yes, is_routine=True)
+    if unprotects and not dry_run:  # First, because the file may now ask for what cannot fail over.
+        protection.switch_off(project.client, project.owner.project, min(plan.owned_instances(project.owner, site)))
     if steps and not dry_run:
-        if any((step.action, step.kind) == ("delete", "instance") for step in steps):
-            confirm(project.client, f"Carry this out in project {project.owner.project}?", yes, is_routine=True)
         executor.Executor(project, survey).up(stack, site, steps)
         report_change(f"Brought up {project.owner.stack}", project.owner.project)
         stack, site, _steps = survey()
+    # Last, so that the first replica and backup have the data. A stack whose services were all replaced needs it too.
+    if not dry_run and (protect or (options.protect and not plan.is_protected(project.owner, site))):
+        operation = protection.begin(project.client, project.owner.project, stack.services[0].instance, {})
+        protection.finish(project.client, project.owner.project, operation)
     for name in plan.unused_volumes(stack, site):
         pool = project.client.prefix + site.volumes[name]["pool"]
         command = f"lxc storage volume delete {pool} {name} --project {project.owner.project}"
@@ -146,7 +155,7 @@ def _check_copies(stack: Stack, site: Site) -> None:
         raise Refused(problems)
 
 
-def _show_plan(steps: list[Step]) -> None:
+def _show_plan(steps: Sequence[Step | str]) -> None:
     click.echo("Plan:" if steps else "Nothing to change")
     for step in steps:
         click.echo(escape_unprintable(f"  {step}"))

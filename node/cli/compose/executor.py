@@ -71,11 +71,6 @@ class Executor:
 
     def up(self, stack: Stack, site: Site, steps: list[Step]) -> None:
         """Carry out a plan, which is made again whenever more has become known."""
-        # An instance without protection cannot attach the volume of one that still has it.
-        for service in (one for one in stack.services if one.instance in site.instances):
-            keys = plan.unprotection(service, site.instances[service.instance])
-            if keys:
-                self._project.set_keys(service.instance, keys)
         # New instances come first, stopped and without volumes. That downloads their images before anything is
         # interrupted, and tells their members, addresses, users and VOLUME paths.
         count = max((number for number, step in enumerate(steps, 1) if _is_creation(step)), default=0)
@@ -125,7 +120,7 @@ class Executor:
         if step.action == "create":
             self._client.request("POST", self._project.url(*path), forward)
         else:
-            self._client.request("PATCH", self._project.url(*path, step.name), {"ports": forward["ports"]})
+            self._client.request("PATCH", self._project.url(*path, step.name), forward)
 
     def _create_volume(self, stack: Stack, site: Site, name: str) -> None:
         volume = stack.volumes[name]
@@ -145,12 +140,10 @@ class Executor:
 
     def _create_instance(self, stack: Stack, site: Site, service: Service) -> Json:
         _create_host_paths(service)
-        # Protection waits for the volumes too, so that the first replica is of use. And if `up` ends before they are
-        # attached, a reboot must not start the service without its data.
-        later = ("cluster.failover", "boot.autostart")
+        # If `up` ends before the volumes are attached, a reboot must not start the service without its data.
         bare = replace(
             service,
-            config={key: value for key, value in service.config.items() if key not in later},
+            config={key: value for key, value in service.config.items() if key != "boot.autostart"},
             devices={name: device for name, device in service.devices.items() if "pool" not in device},
         )
         if not plan.owned_instances(stack.owner, site):

@@ -9,7 +9,6 @@ from typing import Any
 from lxdnode.node.cli.application_spec import Devices
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.compose.local_files import Content
-from lxdnode.node.cli.storage_drivers import Drivers
 
 Json = dict[str, Any]
 
@@ -90,8 +89,8 @@ class Site:
         project: The project's configuration.
         profile: The devices of its default profile.
         pool: The pool of that profile's root disk.
-        drivers: The server's storage drivers, by name.
-        failover_problems: What the cluster lacks for failover, each with its remedy.
+        failover_problems: What the cluster and the pool lack to protect the stack, each with its remedy. It is empty if
+            the stack is protected already.
         member: The cluster member that the client runs on, or "" on a standalone server.
         instances: By name. Those of the stack have their `state`.
         forwards: Those of the stack's networks, each with the name of its `network`.
@@ -102,7 +101,6 @@ class Site:
     project: Mapping[str, str] = field(default_factory=dict)
     profile: Devices = field(default_factory=dict)
     pool: Json = field(default_factory=dict)
-    drivers: Drivers = field(default_factory=dict)
     failover_problems: tuple[str, ...] = ()
     member: str = ""
     instances: Mapping[str, Json] = field(default_factory=dict)

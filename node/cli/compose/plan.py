@@ -32,7 +32,6 @@ from lxdnode.node.cli.compose.model import (
 Action = Literal["create", "change", "update", "start", "delete"]
 Kind = Literal["network", "instance", "volume", "forward"]
 
-_FAILOVER = "cluster.failover"
 _LIVE_KEYS = ("boot.", "cluster.", "healthcheck", "limits.cpu", "limits.memory", "limits.processes", "stack.", "user.")
 """The beginnings of the keys whose change needs no restart."""
 
@@ -67,11 +66,10 @@ def present_address(owner: Owner, site: Site, services: Collection[str]) -> str:
     return next(filter(None, forwarded + recorded), "")
 
 
-def is_protected(owner: Owner, site: Site, services: Collection[str]) -> bool:
-    """Return whether an earlier `up` has protected a stack. Orphans count only if none of `services` exists."""
-    configs = [one["config"] for one in owned_instances(owner, site).values()]
-    current = [config for config in configs if config.get(SERVICE) in services]
-    return any(_FAILOVER in config.get(KEYS, "") for config in current or configs)
+def is_protected(owner: Owner, site: Site) -> bool:
+    """Return whether a stack is protected, be it by an earlier `up`, by `protect` or in the web UI."""
+    instances = owned_instances(owner, site).values()
+    return any(is_true(instance["expanded_config"].get("cluster.failover")) for instance in instances)
 
 
 def merged(service: Service, instance: Json) -> Json:
@@ -83,14 +81,6 @@ def merged(service: Service, instance: Json) -> Json:
         result[part] = {key: value for key, value in instance[part].items() if key not in managed} | wanted
     result["config"] |= {KEYS: json.dumps(sorted(service.config)), DEVICES: json.dumps(sorted(service.devices))}
     return result
-
-
-def unprotection(service: Service, instance: Json) -> dict[str, str]:
-    """Return the keys to set on an instance that is to lose the protection of an earlier `up`, or none."""
-    managed = json.loads(instance["config"].get(KEYS) or "[]")
-    if _FAILOVER in service.config or _FAILOVER not in managed:
-        return {}
-    return {_FAILOVER: "", KEYS: json.dumps([key for key in managed if key != _FAILOVER])}
 
 
 def differences(service: Service, instance: Json) -> list[str]:
@@ -186,33 +176,6 @@ def _second_writers(stack: Stack, site: Site) -> list[str]:
     ]
 
 
-def _split_groups(stack: Stack, site: Site, deleted: Collection[str]) -> list[str]:
-    """Return a problem for each instance outside of the file that a change of protection would leave behind.
-
-    Instances that share a volume fail over only if all of them ask for it.
-    """
-    known = {service.instance for service in stack.services}.union(deleted)
-    problems = {}
-    for service in stack.services:
-        wanted = _FAILOVER in service.config
-        instance = site.instances.get(service.instance)
-        if not (_FAILOVER in differences(service, instance) if instance else wanted):
-            continue
-        for name in sorted(site.instances.keys() - known):
-            other = site.instances[name]
-            disks = (one for one in (other.get("expanded_devices") or other["devices"]).values() if "pool" in one)
-            shares = any(disk.get("source", "").partition("/")[0] in service.volumes for disk in disks)
-            has_failover = is_true((other.get("expanded_config") or other["config"]).get(_FAILOVER))
-            if shares and other["location"] in members(stack, site) and has_failover != wanted:
-                command = f"lxc config set {name} {_FAILOVER}={str(wanted).lower()} --project {stack.owner.project}"
-                remove = ", or pass --remove-orphans" if name in orphans(stack, site) else ""
-                problems[name] = (
-                    f"{service.name} fails over only together with {name}, which shares its volume and is no active "
-                    f'service. Run "{command}" first{remove}'
-                )
-    return list(problems.values())
-
-
 def _service_steps(service: Service, instance: Json | None) -> list[Step]:
     if instance is None:
         return [Step("start", "instance", service.instance)]
@@ -240,11 +203,10 @@ def up(stack: Stack, site: Site, *, remove_orphans: bool = False) -> list[Step]:
     """Return the steps that bring up a stack, in their order.
 
     Raises:
-        Refused: A name belongs to something else, what must be on one member is on several, an orphan has the
-            data of a new service, or only a part of a group would be protected.
+        Refused: A name belongs to something else, what must be on one member is on several, or an orphan has
+            the data of a new service.
     """
     problems = _conflicts(stack, site) + ([] if remove_orphans else _second_writers(stack, site))
-    problems += _split_groups(stack, site, orphans(stack, site) if remove_orphans else ())
     if problems:
         raise Refused(problems)
     owner = stack.owner
@@ -306,12 +268,16 @@ def _forward_steps(stack: Stack, site: Site) -> list[Step]:
     steps = []
     wanted = stack.forward
     present = None
-    for one in filter(stack.owner.owns, site.forwards):
-        if wanted and all(one[key] == wanted[key] for key in ("network", "listen_address")):
-            present = one
-        else:
-            steps.append(Step("delete", "forward", one["listen_address"]))
-    if wanted and (present is None or _bound_ports(present) != wanted["ports"]):
+    instances = owned_instances(stack.owner, site)
+    for forward in site.forwards:
+        is_wanted = wanted and all(forward[key] == wanted[key] for key in ("network", "listen_address"))
+        targets = {port.get("target_instance") for port in forward["ports"]}
+        is_from_protect = targets and targets <= instances.keys() and "target_address" not in forward["config"]
+        if is_wanted and (stack.owner.owns(forward) or is_from_protect):
+            present = forward
+        elif stack.owner.owns(forward):
+            steps.append(Step("delete", "forward", forward["listen_address"]))
+    if wanted and (present is None or not stack.owner.owns(present) or _bound_ports(present) != wanted["ports"]):
         ports = ", ".join(f"{port['listen_port']}/{port['protocol']}" for port in wanted["ports"])
         steps.append(Step("change" if present else "create", "forward", wanted["listen_address"], ports))
     return steps

@@ -4,8 +4,9 @@ from collections.abc import Collection, Mapping
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from lxdnode.node.cli import protection, storage_drivers
+from lxdnode.node.cli import protect
 from lxdnode.node.cli.client import ApiError, Client
+from lxdnode.node.cli.compose import plan
 from lxdnode.node.cli.compose.model import GRACE, SERVICE, Json, Owner, Site
 from lxdnode.node.cli.output import progress
 
@@ -84,14 +85,15 @@ class Project:
             if owns(network):
                 forwards += [one | {"network": name} for one in self.get("networks", name, "forwards", recursion="1")]
             if name in used and network["type"] == "overlay":
-                leases = protection.overlay_addresses(self.client, self.owner.project, name)
-                addresses |= {(name, instance): own for instance, own in leases.items()}
+                for lease in sorted(self.get("networks", name, "leases"), key=lambda lease: lease["address"]):
+                    addresses.setdefault((name, lease["hostname"]), []).append(lease["address"])
+        is_protected = plan.is_protected(self.owner, Site(instances=instances))
+        problems = () if is_protected else protect.failover_problems(self.client, self.owner.project, [pool])
         return Site(
             project=self.get("projects", self.owner.project)["config"],
             profile=profile,
             pool=self.get("storage-pools", pool) if pool else {},
-            drivers=storage_drivers.fetch(self.client),
-            failover_problems=tuple(protection.cluster_problems(self.client)),
+            failover_problems=tuple(problems),
             member=server["environment"]["server_name"] if is_clustered else "",
             instances=instances,
             volumes={one["name"]: one for one in volumes if "/" not in one["name"]},

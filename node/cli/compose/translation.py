@@ -15,7 +15,7 @@ from pathlib import PurePosixPath
 from lxdnode.drivers.errors import InvalidSetting
 from lxdnode.drivers.network import dns_aliases
 from lxdnode.drivers.oci.reference import Reference
-from lxdnode.node.cli import application_spec, protection
+from lxdnode.node.cli import application_spec
 from lxdnode.node.cli.application_spec import Devices, Port, Tmpfs
 from lxdnode.node.cli.compose import settings
 from lxdnode.node.cli.compose.local_files import FILE, Content, LocalFiles
@@ -196,7 +196,7 @@ class _Translation:
     def _config(self, name: str, is_job: bool) -> dict[str, str]:
         service = self._services[name]
         instance = self._owner.instance_name(name)
-        config = settings.DEFAULTS | application_spec.config({}, protect=self._options.protect)
+        config = dict(settings.DEFAULTS)
         for setting in settings.simple_settings(service):
             with self._at(name, setting):
                 config |= settings.translate(setting, service[setting])
@@ -240,8 +240,7 @@ class _Translation:
                 self._problems.append(f'{service.name}: "{seen[service.instance]}" has the same instance. Rename one')
 
     def _check_protection(self, services: tuple[Service, ...]) -> None:
-        pool = self._site.pool
-        problems = [*self._site.failover_problems, *protection.pool_problems(pool, self._site.drivers)]
+        problems = list(self._site.failover_problems)
         if names := ", ".join(service.name for service in services if service.uses_host):
             problems.append(f"{names} would depend on files of this host. Use named volumes")
         self._problems += [f"--protect: {problem}" for problem in problems]
@@ -409,8 +408,7 @@ class _Translation:
         return ports
 
     def _is_forwarded(self, port: Port) -> bool:
-        """Return whether a port goes on the external address. One that names another address is not meant for all."""
-        return bool(self._options.address) and port.address in ("", "0.0.0.0", "::", self._options.address)
+        return port.is_for(self._options.address)
 
     def _choose_public_network(self) -> str:
         """Return the file's network that has the external address, or ""."""

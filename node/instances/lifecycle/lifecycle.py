@@ -277,7 +277,7 @@ class Lifecycle:
         await self.removals.remove_instance(id)
 
     async def _delete_ephemeral(self, id: str) -> None:
-        """Delete a stopped instance if it is ephemeral and not protected by `security.protection.delete`."""
+        """Delete a stopped instance if it is ephemeral and not locked by `security.protection.delete`."""
         instance = self._get(id)
         if instance.record.ephemeral and not is_true(instance.config.get("security.protection.delete")):
             await self._delete(id, f"member:{self._node.member}", Requested("ephemeral=true"), as_ephemeral=True)

@@ -94,7 +94,7 @@ def test_shared_volume_and_several_networks(cluster: Cluster, shell_image: str, 
     path = write_stack(tmp_path / "tiers", document, {"app/index.html": "app"})
     compose(cluster[1], path, "up")
     compose(cluster[1], path, "up", "--protect")
-    assert failover.wait_protected(cluster[1], "tiers-app")["group"] == ["tiers-front"]
+    assert failover.wait_protected(cluster[1], "tiers-app")["group"] == ["tiers-db", "tiers-front"]
     assert run_in(cluster[1], "tiers-db", "env | grep EMPTY") == "EMPTY="
     assert run_in(cluster[1], "tiers-app", "wget -qO- db; wget -qO- front; grep -c far /etc/hosts") == "shellapp1"
     run_in(cluster[1], "tiers-app", "echo new >/www/index.html")

@@ -87,6 +87,14 @@ def test_launch_protects_and_aliases_follow_their_nic(cluster: Cluster, cluster_
     command = ("launch", f"{cluster_registry.address}/idle:1", "--network=apps", "--storage=default")
     api.lxc("storage", "volume", "create", "default", "third", "--target=m3")
     api.command(*command, "asker", "-v", "third:/a", "-v", "fresh:/b", "--protect", "--publish=8072:80")
+    assert api.get("/1.0/instances/asker")["config"]["backups.schedule"] == "@daily"
+    api.command(*command, "public", "--protect", "--address=10.94.0.140", "--publish=8073:80")
+    assert api.get("/1.0/instances/public/protection")["addresses"][0]["targets"] == ["8073/tcp to public"]
+    assert "tcp-8073" not in api.get("/1.0/instances/public")["devices"]
+    failed = api.command(*command, "second", "--protect", "--address=10.94.0.140", check=False)
+    assert b"already leads elsewhere" in failed.stderr and "/1.0/instances/second" not in api.get("/1.0/instances")
+    api.command("unprotect", "public", "--delete-address")
+    api.lxc("delete", "--force", "public")
     api.command(*command, "named", "--target=m2")
     volumes = api.get("/1.0/storage-pools/default/volumes/custom?recursion=1")
     assert [volume["location"] for volume in volumes if volume["name"] == "fresh"] == ["m3"]

@@ -199,7 +199,7 @@ def test_recommended_server_becomes_a_cluster_whose_members_choose_their_disks(d
             first.lxc("storage", "create", "other", "dir")
             first.lxc("init", "--empty", "web")
             missing = first.command("protect", "web", check=False).stderr.decode()
-            for command in ("lxc cluster enable", "lxc cluster add", "healing_threshold=30", "backup target add"):
+            for command in ("lxc cluster enable", "lxc cluster add", "healing_threshold=30"):
                 assert command in missing
             first.lxc("config", "set", f"core.https_address={first.address}", "cluster.healing_threshold=600")
             first.lxc("cluster", "enable", "m1")
@@ -207,7 +207,7 @@ def test_recommended_server_becomes_a_cluster_whose_members_choose_their_disks(d
             assert done.returncode == 0 and _stored_in_device(second) == device, done.stderr
             done = _type(third, ["init"], "yes", third.address, "yes", "", first.join_token("m3"), "yes", "", "1")
             assert done.returncode == 0 and _is_allocated(third, 1), done.stderr
-            first.command("protect", "web", "--no-backup", "--address=10.97.0.100")
+            assert b"backup target add" in first.command("protect", "web", "--address=10.97.0.100").stderr
         finally:
             created.stop()
             for member in created.members:

@@ -1,4 +1,4 @@
-"""`lxd-node protect`. scripts/checks/test-package runs it as the README does."""
+"""`lxd-node protect` and `unprotect`. scripts/checks/test-package runs `protect` as the README does."""
 
 import subprocess
 from collections.abc import Iterator
@@ -14,14 +14,17 @@ from tests.harness.manual import shell
 from tests.harness.restricted import Client
 from tests.harness.servers import PREFIX, host_of
 
-pytestmark = pytest.mark.release
-
 
 @pytest.fixture(scope="module")
 def cluster(directory: Path, image: bytes) -> Iterator[Cluster]:
     with failover.failover_cluster(Cluster(directory / "c", 3, PREFIX + "c"), image, failover.PATIENT) as created:
         offsite.add_target(created[1], "vault", directory / "vault")
         yield created
+
+
+@pytest.fixture(scope="module")
+def neighbor(cluster: Cluster) -> Neighbor:
+    return Neighbor(cluster)
 
 
 def refusal(api: Daemon, *argv: str) -> str:
@@ -31,6 +34,36 @@ def refusal(api: Daemon, *argv: str) -> str:
     return done.stderr.decode()
 
 
+@pytest.mark.slow
+def test_stack_gets_failover_a_backup_and_its_published_ports(cluster: Cluster, neighbor: Neighbor) -> None:
+    api = cluster[1]
+    address = "10.94.0.122"
+    names = ["blog-db", "blog-web"]
+    api.lxc("network", "create", "blog", "--type=overlay")
+    for name in names:
+        api.lxc("launch", "bb", name, "--network=blog", "--target=m2", "--config=stack.name=blog")
+        api.lxc("exec", name, "--", "sh", "-c", f"printf {name} >/mnt/index.html; httpd -h /mnt")
+    api.lxc("config", "device", "add", "blog-web", "web", "proxy", "listen=tcp:0.0.0.0:8080", "connect=tcp:0.0.0.0:80")
+
+    done = cluster[3].command("protect", "blog", f"--address={address}")
+    print(done.stdout.decode(), done.stderr.decode())
+    assert b"Protected blog-db, blog-web" in done.stdout and b"Warning" not in done.stderr
+    assert [failover.status(api, name)["status"] for name in names] == ["Protected"] * 2
+    (forward,) = api.get("/1.0/networks/blog/forwards?recursion=1")
+    assert (forward["config"], [port["listen_port"] for port in forward["ports"]]) == ({}, ["8080"])
+    within(30, "the address answers", lambda: fetch(neighbor.host, f"{address}:8080") == "blog-web")
+
+    assert b"is kept" in cluster[3].command("unprotect", "blog-db").stdout
+    assert not [row for row in api.get("/1.0/cluster/failover") if row["name"] in names]
+    subjects = api.get("/1.0/backup-status")["subjects"]
+    assert [row["status"] for row in subjects if row["name"] in names] == ["OK"] * 2
+    within(30, "the address still answers", lambda: fetch(neighbor.host, f"{address}:8080") == "blog-web")
+    api.command("unprotect", "blog", "--delete-address")
+    assert api.get("/1.0/networks/blog/forwards") == []
+    assert "not found" in refusal(api, "blag")
+
+
+@pytest.mark.release
 def test_named_commands_supply_the_prerequisites(cluster: Cluster, tmp_path: Path) -> None:
     api = cluster[1]
     api.lxc("storage", "create", "plain", "dir")
@@ -47,9 +80,9 @@ def test_named_commands_supply_the_prerequisites(cluster: Cluster, tmp_path: Pat
     assert [failover.status(api, name)["status"] for name in ("old", "reader")] == ["Protected"] * 2
 
 
-def test_instance_of_a_new_project_is_protected_at_once_or_not_at_all(cluster: Cluster) -> None:
+@pytest.mark.release
+def test_instance_of_a_new_project_is_protected_at_once_or_not_at_all(cluster: Cluster, neighbor: Neighbor) -> None:
     api = cluster[1]
-    neighbor = Neighbor(cluster)
     scope = "--project=shop"
     api.command("project", "create", "shop", "-c", "features.networks=true", "-c", "features.images=false")
     api.lxc("launch", "bb", "web", scope, "--target=m2")
@@ -69,6 +102,7 @@ def test_instance_of_a_new_project_is_protected_at_once_or_not_at_all(cluster: C
     assert "already leads elsewhere" in refusal(api, "other", scope, "--address=10.94.0.121")
 
 
+@pytest.mark.release
 def test_restricted_user_protects_a_group_from_a_remote(cluster: Cluster, tmp_path: Path) -> None:
     api = cluster[1]
     scope = "--project=team"
@@ -89,16 +123,18 @@ def test_restricted_user_protects_a_group_from_a_remote(cluster: Cluster, tmp_pa
     user.trust(cluster.members, ["team"])
     user.lxc(api, "remote", "add", "corp", api.address, "--accept-certificate", "--project=team")
 
-    refused = run("protect", "corp:back")
-    assert "lxc project set team restricted.backups=allow" in refused and "lxc remote switch corp" in refused
-    assert "cluster.failover" not in api.get("/1.0/instances/back?project=team")["config"]
+    output = run("protect", "corp:back")
+    assert "Protected back, front" in output and "lxc project set team restricted.backups=allow" in output
+    assert not api.get("/1.0/offsite-backups?project=team")
+    assert "a fixed address on a network of the default project" in run("protect", "corp:back", "--address=10.94.0.123")
 
     api.lxc("project", "set", "team", "backups.schedule=@daily")
-    assert "You may not start a backup" in run("protect", "corp:back")
+    assert "@daily to vault" in run("protect", "corp:back")
+    assert len(api.get("/1.0/offsite-backups?project=team&name=back")) == 1
 
     api.lxc("project", "set", "team", "restricted.backups=allow", "restricted.cluster.target=allow")
     for name in ("back", "front"):
-        assert "Protected " + name in run("protect", f"corp:{name}")
+        assert "Protected back, front" in run("protect", f"corp:{name}")
         assert [failover.status(api, one)["status"] for one in ("front", "back")] == ["Protected"] * 2
         assert len(api.get("/1.0/offsite-backups?project=team&name=back")) == 1
     assert "to m3 in project team" in run("move", "corp:back", "--target=m3")

@@ -148,7 +148,7 @@ def test_launch_form_searches_and_configures(ui: Ui, member: Daemon, site: Https
     ui.page.get_by_role("button", name="bb/3.8").click()
     ui.fill({"Storage pool": "fast", "Network": "dmz", "Public SSH keys": SSH_KEY})
     ui.fill({"Disk size": "200", "Unit of Disk size": "MiB"})
-    ui.field("Prevent its deletion").check()
+    ui.field("Lock it against deletion").check()
     ui.field("Back it up daily").check()
     ui.see("There is no backup target")
     ui.field("Back it up daily").uncheck()
@@ -157,7 +157,7 @@ def test_launch_form_searches_and_configures(ui: Ui, member: Daemon, site: Https
     ui.see("10.93.0.")
     ui.button("Delete").click()
     ui.page.get_by_role("dialog").get_by_role("button").last.click()
-    ui.see("It is protected")
+    ui.see("It is locked against deletion")
     instance = member.get("/1.0/instances/web")
     member.patch("/1.0/instances/web", {"config": {"security.protection.delete": "false"}})
     assert instance["status"] == "Running"

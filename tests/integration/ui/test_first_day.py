@@ -134,7 +134,7 @@ def protect(ui: Ui, api: Daemon) -> None:
     go_home(ui)
     ui.button("Protect app").click()
     ui.button("Switch it on").click()
-    expect(ui.field("Fail over if its member fails")).to_be_checked()
+    expect(ui.button("Switch it on")).to_have_count(0)
     failover.set_threshold(api, failover.PATIENT)  # A stall of the test's machine must not cause a failover.
     submit(ui)
     ui.follow("app")

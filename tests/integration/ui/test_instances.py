@@ -114,7 +114,7 @@ def test_launch_takes_at_most_twelve_steps_and_protection_five(ui: Ui, api: Daem
     ui.page.evaluate("steps.clear()")
     ui.button("Protect db").click()
     ui.button("Switch it on").click()
-    expect(ui.field("Fail over if its member fails")).to_be_checked()
+    expect(ui.button("Switch it on")).to_have_count(0)
     failover.set_threshold(api, failover.PATIENT)
     assert ui.accessibility_violations() == []
     ui.button("Save").click()
@@ -145,8 +145,12 @@ def test_application_gets_a_volume_a_port_and_a_fixed_address(
     ui.confirm("Protect app", {"Fixed address": address})
     fact(ui, "Failover", "Protected")
     fact(ui, "Fixed address", address)
-    within(30, "the address answers", lambda: fetch(neighbor.host, address) == "shell")
-    ui.confirm("Protect app", {"Fixed address": ""})
+    within(30, "the address answers", lambda: fetch(neighbor.host, f"{address}:8080") == "shell")
+    ui.button("Unprotect app").click()
+    ui.field(f"Also delete the fixed address {address}").check()
+    assert ui.accessibility_violations() == []
+    ui.page.get_by_role("dialog").get_by_role("button").last.click()
+    ui.see("Switched off the failover")
     assert api.get("/1.0/networks/apps/forwards") == []
     ui.confirm("Edit variables", {"Variable": "B"})
     assert {"environment.A", "environment.B"} & api.get("/1.0/instances/app")["config"].keys() == {"environment.B"}
@@ -155,13 +159,13 @@ def test_application_gets_a_volume_a_port_and_a_fixed_address(
 def test_failed_launch_leaves_nothing_and_is_corrected(ui: Ui, api: Daemon) -> None:
     api.patch("/1.0", {"config": {"trash.retention": "7d"}})
     begin(ui, "System image", {"Name": "web", "Storage pool": "plain"})
-    ui.field("Fail over if its member fails").check()
-    ui.see("The pool plain cannot be replicated")
+    ui.field("Protect it with failover and backups").check()
+    ui.see('The pool "plain" cannot be replicated')
     ui.button("Launch").click()
     ui.see("Nothing was changed")
     assert not [request for request in ui.requests if request.startswith("POST /1.0/instances")]
 
-    ui.field("Fail over if its member fails").uncheck()
+    ui.field("Protect it with failover and backups").uncheck()
     for noun in ("volume", "port"):
         ui.button(f"Add {noun}").click()
     ui.fill({"Storage pool": "", "Path": "/data", "Port inside": "80", "Host's address": "192.0.2.1"})
@@ -313,17 +317,15 @@ def test_instances_that_share_a_volume_are_protected_together(ui: Ui, api: Daemo
     ui.button("Save").click()
     fact(ui, "Failover", "Protected")
     assert (keys("cluster.failover"), keys("backups.schedule")) == (["true"] * 2, ["@daily"] * 2)
-    ui.button("Protect a").click()
-    ui.field("Fail over if its member fails").uncheck()
-    ui.button("Save").click()
+    fact(ui, "Last backup to far", "OK")
+    ui.confirm("Unprotect a")
     fact(ui, "Failover", "Off")
-    ui.see("Saved the protection")
-    within(30, "both are unprotected", lambda: keys("cluster.failover") == ["false"] * 2)
+    ui.confirm("Edit backup schedule and deletion lock", {"Backups": "@weekly"})
+    assert (keys("cluster.failover"), keys("backups.schedule")) == ([None] * 2, ["@weekly"] * 2)
 
     begin(ui, "System image", {"Name": "c"})
     ui.button("Add volume").click()
     ui.fill({"Path": "/shared", "Volume name": "shared"})
-    ui.field("Fail over if its member fails").check()
-    ui.see("It shares volumes with a, b")
+    ui.field("Protect it with failover and backups").check()
     launch(ui, "c")
     assert keys("cluster.failover") == ["true"] * 3

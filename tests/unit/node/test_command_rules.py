@@ -172,7 +172,7 @@ class Shell:
 
 @pytest.fixture
 def shell(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Shell:
-    instance = ROW | {"config": {SERVICE: NAME}}
+    instance = ROW | {"config": {SERVICE: NAME}, "expanded_config": {}}
     site = Site(member=MEMBER, instances={NAME: instance})
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setenv("TERM", "dumb")  # No spinner.

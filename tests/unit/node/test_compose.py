@@ -19,14 +19,12 @@ from lxdnode.node.cli.compose.model import IMAGE, INACTIVE, PENDING, PULLED, Jso
 from lxdnode.node.cli.compose.translation import translate
 from lxdnode.node.projects import restrictions
 from lxdnode.node.records.projects import Project
-from tests.harness.storage_drivers import DRIVERS
 
 OWNER = Owner("shop")
 NETWORK = OWNER.network_name("default")
 SITE = Site(
     profile={"eth0": {"type": "nic", "network": "lxdbr0"}},
     pool={"name": "fast", "driver": "btrfs", "config": {}},
-    drivers=DRIVERS,
     networks={"lxdbr0": {"name": "lxdbr0", "type": "bridge", "config": {}}},
     member="m1",
 )
@@ -148,7 +146,6 @@ def test_ports_of_both_versions(entry: Any, port: Port) -> None:
         ({"volumes": ["/srv:/a"]}, {"protect": True}, "files of this host"),
         ({"ports": ["10.0.0.1:80:80"]}, {"protect": True}, "would not follow"),
         ({}, {"protect": True, "site": replace(SITE, failover_problems=("three members",))}, "three members"),
-        ({}, {"protect": True, "site": replace(SITE, pool=SITE.pool | {"driver": "dir"})}, "cannot be replicated"),
         ({}, {"address": "192.0.2.1"}, "no service publishes"),
     ],
 )
@@ -369,23 +366,18 @@ def test_orphan_stays_with_what_it_uses_until_it_is_removed() -> None:
     assert outline(plan.up(stack, site, remove_orphans=True)) == ["delete shop-old", "delete volume", "delete network"]
 
 
-@pytest.mark.parametrize("protect", [True, False])
-def test_change_of_protection_does_not_split_a_group(protect: bool) -> None:
-    service = {"volumes": ["v:/data"]}
-    top = {"volumes": {"v": None}}
-    site = brought_up(stack_of({"web": service, "old": service, "alone": {}}, top=top, protect=not protect))
-    stack = stack_of({"web": service}, site, top, protect=protect)
-    with pytest.raises(Refused, match=f"only together with shop-old.* cluster.failover={str(protect).lower()} "):
-        plan.up(stack, site)
-    assert "change shop-web" in outline(plan.up(stack, site, remove_orphans=True))
-    assert plan.up(stack_of({"web": service}, site, top, protect=not protect), site) == []
+def test_protection_is_not_a_key_of_the_file() -> None:
+    site = brought_up(stack_of({"web": {}}))
+    site.instances["shop-web"]["config"]["cluster.failover"] = "true"
+    assert plan.up(stack_of({"web": {}}, site), site) == []
 
 
-def test_orphan_does_not_bring_protection_back() -> None:
-    site = brought_up(stack_of({"old": {}}, protect=True))
-    assert plan.is_protected(OWNER, site, ["web"])
-    site = replace(site, instances={**site.instances, **brought_up(stack_of({"web": {}})).instances})
-    assert not plan.is_protected(OWNER, site, ["web"])
+def test_up_takes_over_the_address_that_protect_has_given_the_stack() -> None:
+    services = {"web": {"ports": ["81:80"]}}
+    site = brought_up(stack_of(services, address="192.0.2.1"))
+    site = replace(site, forwards=(site.forwards[0] | {"config": {}},))
+    assert outline(plan.up(stack_of(services, site, address="192.0.2.1"), site)) == ["change forward"]
+    assert "delete forward" not in outline(plan.up(stack_of(services, site), site))
 
 
 def test_service_of_an_inactive_profile_is_no_orphan() -> None:

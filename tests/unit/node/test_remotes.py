@@ -71,7 +71,7 @@ def outcome(monkeypatch: pytest.MonkeyPatch, line: str, variables: dict[str, str
         ("health web --dir=", FAR, "/var/lib/lxd-node "),
         ("health web", FAR | {"LXD_DIR": "/far"}, "/far /1.0/instances/web/state?project=blue"),
         ("status far:", {}, "/far /1.0/health-checks"),
-        ("protect far:web", {}, "/far /1.0/storage-pools?project=blue"),
+        ("protect far:web", {}, "/far /1.0/instances/web?project=blue"),
         ("move far:web --target m1", {}, "/far /1.0/instances/web?project=blue&target=m1"),
         ("project create far:new", {}, "/far /1.0/profiles/default"),
         ("launch nginx:1 far:web", {}, "/far /1.0/profiles/default?project=blue"),

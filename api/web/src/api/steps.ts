@@ -1,12 +1,11 @@
 /** Jobs of several requests. If one fails, the earlier ones are undone. */
 
 import { type Plan, isComplete } from "../launch";
-import { FAILOVER } from "../protection";
 import { type Attachment, memberOf } from "../instanceConfig";
-import { ApiError, call, errorText, get, query, wait } from "./client";
+import { ApiError, call, errorText, get, query, start, wait } from "./client";
 import { messageOf } from "./live";
 import { currentSecret } from "./session";
-import type { Config, Instance, RestoreChange, TrashEntry } from "./types";
+import type { Config, Instance, Operation, RestoreChange, TrashEntry } from "./types";
 import * as urls from "./urls";
 
 /** Registers how to undo a step. `what` completes the sentence "Could not …". */
@@ -39,6 +38,10 @@ export async function setKeys(instance: Instance, config: Config, undo: Undo): P
   const old = Object.fromEntries(Object.keys(config).map((key) => [key, instance.config[key] ?? ""]));
   undo(`restore the settings of ${instance.name}`, () => call("PATCH", urlOf(instance), { config: old }));
 }
+
+/** Protect an instance with its group, and return the operation that makes the first replica and backup. */
+export const beginProtection = ({ name, project }: Identity, options: object = {}) =>
+  start("PUT", query(urls.instances.protection(name), { project }), options);
 
 /** Remove devices that an instance has itself, which PATCH cannot do. */
 export async function removeDevices(instance: Identity, names: string[]): Promise<void> {
@@ -95,6 +98,8 @@ export interface Job {
   report: (text: string, fraction?: number) => void;
   /** Called when an upload or a restore is complete. Its result is kept after a failure, because it takes long. */
   onKept: () => void;
+  /** Called with the operation that makes the first replica and backup. The launch does not wait for it. */
+  onProtecting: (operation: Operation) => void;
   /** Throws unless the user accepts the changes of a restore. */
   approve: (changes: RestoreChange[]) => void;
 }
@@ -159,13 +164,12 @@ export async function launch(plan: Plan, job: Job): Promise<void> {
       const added = Object.keys(devices).filter((name) => name !== plan.rootName); // A disk cannot shrink again.
       undo(`remove the new devices of ${plan.name}`, () => removeDevices(identity, added));
     }
-    for (const name of plan.group)
-      await setKeys(await readInstance({ ...identity, name }), { [FAILOVER]: "true" }, undo);
     if (plan.start) {
       job.report(`Starting ${plan.name}`);
       await setPower(identity, "start");
       undo(`stop ${plan.name}`, () => setPower(identity, "stop", true));
     }
+    if (plan.protect) job.onProtecting(await beginProtection(identity));
     await setKeys(instance, plan.last, undo);
   });
 }

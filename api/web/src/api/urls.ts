@@ -20,10 +20,11 @@ export const server = {
   healthChecks: "/1.0/health-checks",
 };
 export const instances = {
-  ...collection("/1.0/instances", "directory", "failover", "files", "state", "update", "usage-history"),
+  ...collection("/1.0/instances", "directory", "failover", "files", "protection", "state", "update", "usage-history"),
   states: "/1.0/instance-states",
   session: (name: string, kind: string) => path`/1.0/instances/${name}/${kind}`,
 };
+export const prerequisites = "/1.0/protection";
 export const divergedData = collection("/1.0/diverged-data");
 export const images = { ...collection("/1.0/images"), remote: "/1.0/remote-images" };
 export const imageAliases = collection("/1.0/images/aliases");

@@ -65,7 +65,7 @@ export function PowerActions({ instances, onDeleted }: { instances: Instance[]; 
   const remove = async (instance: Instance) => {
     // The server would refuse only after the instance has been killed.
     if (isTrue(instance.expanded_config["security.protection.delete"]))
-      throw new Error("It is protected. On its page, press Protect and allow its deletion first");
+      throw new Error("It is locked against deletion. On its page, remove the lock under Protection first");
     const needsStop = isActive(instance) || isRestarting(instance);
     if (needsStop) await change(instance, "stop", true);
     if (!(needsStop && instance.ephemeral)) await call("DELETE", api(urls.instances.one(instance.name)));

@@ -13,13 +13,12 @@ import { Check, Input, Load, Notice, Page, Select, TextArea } from "../component
 import { useScope, useTargets } from "../context";
 import * as format from "../format";
 import { BLANK, type Draft, type Plan, type Source, commandsOf, isComplete, planOf } from "../launch";
-import * as protection from "../protection";
 import * as settings from "../instanceConfig";
 import { imageLabel } from "./Images";
 import { isVm } from "./Instances";
 import { LatestProgress } from "./Operations";
 import * as fields from "./instanceFields";
-import { FailoverCost, Problems, readPrerequisites } from "./protection";
+import { FailoverCost, Problems, readPrerequisites, reportProtection } from "./protection";
 import { RemoteImageFields } from "./remoteImages";
 
 const KINDS = {
@@ -203,30 +202,20 @@ function Form({ images }: { images: Image[] }) {
   const pool = draft.pool || root.pool || "";
   const site = { instance: draft.name, workload, pool, member: draft.target, volumes: choices.volumes };
 
-  const isProtected = !isComplete(source) && (draft.failover || draft.backups);
-  const prerequisites = { queryKey: [api(urls.offsiteBackups.status), "prerequisites"], enabled: isProtected };
-  const { data: known, refetch } = useQuery({ ...prerequisites, queryFn: () => readPrerequisites(scope, project) });
-  /** Return the plan, and what keeps it from being protected. Throws if a field is wrong. */
-  const prepare = (facts?: protection.Prerequisites): [Plan, protection.Problem[]] => {
-    const plan = planOf(draft, source, site, inherited);
-    if (!facts || !isProtected) return [plan, []];
-    const problems = draft.backups ? protection.backupProblems(facts) : [];
-    if (!draft.failover) return [plan, problems];
-    const attached = Object.values(plan.devices)
-      .flatMap((device) => settings.namesakes(choices.volumes, device.pool, settings.volumeName(device)))
-      .filter((one) => settings.isOn(one, draft.target));
-    const group = protection.groupOf(attached, choices.volumes, facts, project);
-    const devices = { ...inherited, ...plan.devices, ...plan.later };
-    return [{ ...plan, group }, [...protection.failoverProblems(facts, [devices]), ...problems]];
-  };
-  let preview: ReturnType<typeof prepare> | undefined;
+  let preview: Plan | undefined;
   let command: string;
   try {
-    preview = prepare(known);
-    command = commandsOf({ ...preview[0], name: draft.name || "NAME" }, project, isClustered);
+    preview = planOf(draft, source, site, inherited);
+    command = commandsOf({ ...preview, name: draft.name || "NAME" }, project, isClustered);
   } catch (error) {
     command = `# ${messageOf(error)}`;
   }
+  const pools = [pool, ...Object.values({ ...preview?.devices, ...preview?.later }).flatMap((disk) => disk.pool ?? [])];
+  const { data: missing, refetch } = useQuery({
+    queryKey: [api(urls.offsiteBackups.status), "prerequisites", pools],
+    queryFn: () => readPrerequisites(project, pools),
+    enabled: !isComplete(source) && (draft.protect || draft.backups),
+  });
 
   const approve = (changes: RestoreChange[]) => {
     const text = surprises(changes).join(" ");
@@ -235,13 +224,15 @@ function Form({ images }: { images: Image[] }) {
     throw new Error(`Nothing was restored yet. ${text} To go ahead, press Launch again.`);
   };
   const run = async () => {
-    const [plan, problems] = prepare(isProtected ? (await refetch({ throwOnError: true })).data : undefined);
-    protection.refuse(problems);
+    const plan = planOf(draft, source, site, inherited);
+    const problems = plan.protect ? (await refetch({ throwOnError: true })).data!.failover : [];
+    if (problems.length) throw new Error(["Nothing was changed.", ...problems.map((lack) => lack.message)].join(" "));
     await launch(plan, {
       project,
       isImported,
       approve,
       report: (...reported) => setStep(reported),
+      onProtecting: (operation) => reportProtection({ name: plan.name, project }, operation),
       onKept: () => {
         if (plan.upload) choose(isoId(plan.upload));
         else setImported(true);
@@ -296,16 +287,17 @@ function Form({ images }: { images: Image[] }) {
             {settings.permits(choices.restrictions, "devices.proxy") && <Ports {...{ draft, change, workload }} />}
             {source.kind !== "iso" && <Inside {...{ draft, change, workload }} />}
             <Part title="Protection">
-              {isClustered && <Flag label="Fail over if its member fails" name="failover" {...{ draft, change }} />}
-              {draft.failover && <FailoverCost threshold={known?.server?.[protection.THRESHOLD]} />}
-              <Flag label="Back it up daily" name="backups" {...{ draft, change }} />
-              <Flag label="Prevent its deletion" name="keep" {...{ draft, change }} />
-              <Problems problems={preview?.[1] ?? []} />
-              {!!preview?.[0].group.length && (
-                <Notice kind="info">
-                  It shares volumes with {preview[0].group.join(", ")}, which get failover too.
-                </Notice>
+              {isClustered && (
+                <Flag label="Protect it with failover and backups" name="protect" {...{ draft, change }} />
               )}
+              {draft.protect && <FailoverCost />}
+              {draft.protect && draft.volumes.length > 0 && (
+                <small>Instances that share its volumes are protected too.</small>
+              )}
+              {!draft.protect && <Flag label="Back it up daily" name="backups" {...{ draft, change }} />}
+              <Flag label="Lock it against deletion" name="lock" {...{ draft, change }} />
+              {draft.protect && <Problems problems={missing?.failover ?? []} />}
+              {(draft.protect || draft.backups) && <Problems problems={missing?.backups ?? []} />}
             </Part>
           </>
         )}
@@ -359,7 +351,7 @@ function Flag({
   name,
   draft,
   change,
-}: Props & { label: string; name: "failover" | "backups" | "keep" | "start" }) {
+}: Props & { label: string; name: "protect" | "backups" | "lock" | "start" }) {
   return <Check label={label} checked={draft[name]} onChange={(event) => change({ [name]: event.target.checked })} />;
 }
 

@@ -11,12 +11,12 @@ import { DialogAction, type Values } from "../components/actions";
 import { Badge, Facts, Input, Notice, Section, Select } from "../components/basics";
 import { useScope } from "../context";
 import * as format from "../format";
-import { FAILOVER, KEEP, SCHEDULE, SCHEDULES, explanationOf } from "../protection";
+import { FAILOVER, LOCK, SCHEDULE, SCHEDULES, explanationOf } from "../protection";
 import { isTrue } from "../rights";
 import * as settings from "../instanceConfig";
 import { ChangePool } from "./instanceCopies";
 import * as fields from "./instanceFields";
-import { Protect, useProtection } from "./protection";
+import { BackupsAndLock, Protect, Unprotect, useProtection } from "./protection";
 
 interface Shown {
   instance: Instance;
@@ -90,9 +90,16 @@ export function ProtectionSection({
       : "From the server"
     : origin(SCHEDULE);
   const backups = now?.backups.filter((one) => one.last_backup_at || (schedule && one.status !== "Excluded")) ?? [];
-  const forward = now?.overlay?.forward;
+  const mayEdit = useScope().onInstance("can_edit", instance.name);
+  const actions = mayEdit && (
+    <>
+      <Protect instance={instance} />
+      {now && (isTrue(config[FAILOVER]) || now.addresses.length > 0) && <Unprotect instance={instance} now={now} />}
+      {now && <BackupsAndLock instance={instance} group={now.instances} />}
+    </>
+  );
   return (
-    <Section title="Protection" actions={<Protect instance={instance} />}>
+    <Section title="Protection" actions={actions}>
       {error && <Notice kind="warn">Its backups and fixed address could not be read: {error.message}</Notice>}
       <Facts
         items={[
@@ -111,8 +118,11 @@ export function ProtectionSection({
             ),
           ]),
           ["Not in any backup", backups[0]?.uncovered.join("; ")],
-          ["Fixed address", forward && withOrigin(forward.listen_address, `A forward of ${now.overlay?.network}`)],
-          ["Deletion", withOrigin(isTrue(config[KEEP]) ? "Prevented" : "Allowed", origin(KEEP))],
+          ...(now?.addresses ?? []).map((fixed, index): Fact => [
+            index ? `Fixed address ${index + 1}` : "Fixed address",
+            withOrigin(fixed.address, `Forwards ${fixed.targets.join(", ")}, on ${fixed.network}`),
+          ]),
+          ["Deletion", withOrigin(isTrue(config[LOCK]) ? "Locked" : "Allowed", origin(LOCK))],
           ...more,
         ]}
       />
