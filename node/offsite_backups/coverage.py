@@ -398,7 +398,7 @@ class Coverages:
         regular = await find_next_due(subject.schedule, subject.first, last.created_at) if last else math.inf
         is_scheduled = subject.schedule and not is_never(subject.schedule)
         is_own = subject.member == self._node.member
-        if not is_scheduled or (last and not is_misdated and not _unsaved_volumes(subject, last)):
+        if not is_scheduled or (last and not is_misdated and not _shortfall(subject, last)):
             self.waits.end(view, series, is_own=is_own)
             return regular
         since = self.waits.since(view, series, last, now, is_own=is_own)
@@ -407,10 +407,13 @@ class Coverages:
         return regular if first == math.inf else min(regular, first, early)
 
 
-def _unsaved_volumes(subject: Subject, last: Backup) -> list[str]:
-    """Return POOL/NAME for each volume that relies on a subject's backups, but is not in its last one."""
+def _shortfall(subject: Subject, last: Backup) -> str:
+    """Describe what relies on a subject's backups but is not in its last one, or return ""."""
+    if subject.stack and subject.stack != last.stack:
+        return f"The last backup is from before the instance joined stack {subject.stack}"
     saved = {volume.id for volume in last.volumes}
-    return sorted({f"{disk.pool}/{disk.name}" for disk in subject.volumes if disk.volume not in saved})
+    unsaved = sorted({f"{disk.pool}/{disk.name}" for disk in subject.volumes if disk.volume not in saved})
+    return f"The last backup lacks these volumes: {', '.join(unsaved)}" if unsaved else ""
 
 
 async def _after_other_backups(view: View, target: str, last: Backup | None) -> float:
@@ -444,8 +447,8 @@ def _state(view: View, subject: Subject, series: Series, last: Backup | None, is
         return "Overdue", "The scheduled backup has not run. Check that the object's member is online"
     if last is None:
         return "Pending", "The first backup has not finished yet"
-    if unsaved := _unsaved_volumes(subject, last):
-        return "Pending", f'The last backup lacks these volumes: {", ".join(unsaved)}. Run "lxd-node backup run"'
+    if shortfall := _shortfall(subject, last):
+        return "Pending", f'{shortfall}. Run "lxd-node backup run"'
     if subject.is_overruled:
         return "OK", (
             f"It is backed up despite {SCHEDULE}=@never, because stack {subject.stack} is backed up as a whole. "

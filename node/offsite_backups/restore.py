@@ -14,7 +14,7 @@ limits and restrictions of the project that receives it. The files are unpacked 
 import os
 import time
 import uuid
-from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -457,35 +457,34 @@ class Restores:
             intent = progress.intent
             if intent.phase == "staging":
                 await self._roll_back(intent)
-                await self._start_in_order(intent.stack.resumed)  # A failure is recorded for its instance.
+                await self._start_in_order(intent.stack.resumed, self._instances.runner.start)  # It records failures.
                 return
             if intent.phase == "committing":
                 await self._complete(intent)
                 await progress.save(msgspec.structs.replace(intent, phase="starting"))
             problems = await self._networks.add_forwards(intent.networks, intent.requestor)
-            problems += await self._start_in_order(intent.stack.started)
+            problems += await self._start_in_order(intent.stack.started, self._instances.lifecycle.start)
             if problems:
                 raise Abandoned(". ".join(["All data has been restored", *problems]))
 
-    async def _start_in_order(self, ids: Collection[str]) -> list[str]:
-        """Start those of some instances that are here and stopped, and return a sentence for each failure."""
+    async def _start_in_order(self, ids: Collection[str], start: Callable[[str], Awaitable[object]]) -> list[str]:
+        """Call `start` for those of some instances that are here and stopped. Return a sentence for each failure."""
         lifecycle = self._instances.lifecycle
         problems = []
 
-        async def start(id: str) -> bool:
+        async def start_if_stopped(id: str) -> bool:
             if lifecycle.runner.live(id):
                 return False
             name = self._instances.reports.name(id)
             try:
-                await self._instances.reports.report(id, STOPPED, power="RUNNING")
                 async with lifecycle.restarts.due_start(id, "it did not start after the restore of its stack"):
-                    await lifecycle.start(id)
+                    await start(id)
             except (NodeError, DriverError, OSError) as error:
                 problems.append(f'"{name}" did not start: {error_message(error).rstrip(".")}')
             return True
 
         view = self._node.store.view()
-        await groups.start_in_order([expand(view, id) for id in ids if self._is_here(id)], start)
+        await groups.start_in_order([expand(view, id) for id in ids if self._is_here(id)], start_if_stopped)
         return problems
 
     async def _hand_to_objects(self, progress: Progress[_Intent]) -> None:
@@ -527,13 +526,14 @@ class Restores:
         await self._mark(intent, {root.instance: "" for root in marked})
 
     async def _reset_stack(self, intent: _Intent) -> None:
-        """Give the stopped instances of a stack their saved addresses and exit statuses, and cancel their restarts."""
+        """Give the stopped instances of a stack their saved addresses, exit statuses and power states."""
         steps = intent.stack
         idle = [id for id in {*steps.addresses, *steps.stopped} if self._is_here(id)]
         idle = sorted(id for id in idle if not self._instances.runner.live(id))
-        for id in (id for id in idle if id in steps.stopped):
+        for id in (id for id in idle if id in steps.stopped or id in steps.started):
             self._instances.lifecycle.restarts.cancel(id)
-            await self._instances.reports.report(id, STOPPED)
+            # All are due to run before the first starts, so that a failover in between starts the whole stack.
+            await self._instances.reports.report(id, STOPPED, power="RUNNING" if id in steps.started else "")
 
         def reset(tx: Tx) -> None:
             addresses = {id: steps.addresses[id] for id in idle if id in steps.addresses}

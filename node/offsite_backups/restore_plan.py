@@ -44,7 +44,7 @@ class RestoreChange(msgspec.Struct, frozen=True):
     """What a restore does to one object.
 
     Attributes:
-        action: `attach` uses an existing volume as it is. `create-empty` stands in for one that the backup leaves out.
+        action: `attach` uses an existing volume or address. `create-empty` stands in for a volume without a backup.
             `stop` is for an instance that has joined a stack since its backup, and `skip` for an unavailable address.
         pool: That of a volume.
         location: Name of the cluster member, or "" on a standalone server.
@@ -248,11 +248,13 @@ class Plan:
 def _network_changes(plan: NetworkPlan) -> list[RestoreChange]:
     project = plan.project
     renumbered = ["It gets the subnet back that it had at the time of the backup"]
+    new = [saved.record.listen_address for saved in plan.forwards if saved.record.listen_address not in plan.existing]
     return [
         *(RestoreChange("create", "network-acl", project, record.name) for record in plan.acls),
         *(RestoreChange("create", "network", project, network.name) for network in plan.created),
         *(RestoreChange("overwrite", "network", project, other.name, warnings=renumbered) for other in plan.renumbered),
-        *(RestoreChange("create", "address", project, saved.record.listen_address) for saved in plan.forwards),
+        *(RestoreChange("create", "address", project, address) for address in new),
+        *(RestoreChange("attach", "address", project, address) for address in plan.existing),
         *(
             RestoreChange("skip", "address", project, address, warnings=[reason])
             for address, reason in plan.unavailable.items()

@@ -59,6 +59,7 @@ class NetworkPlan(msgspec.Struct, frozen=True, kw_only=True):
         acls: The ACLs to create. Likewise `created`, for overlays.
         renumbered: The overlays that exist, and get their saved subnets back.
         forwards: The fixed addresses to create, or the targets to add to those that exist.
+        existing: The saved fixed addresses that still exist.
         unavailable: Why a saved fixed address is left out, by address.
     """
 
@@ -67,6 +68,7 @@ class NetworkPlan(msgspec.Struct, frozen=True, kw_only=True):
     created: list[SavedNetwork] = []
     renumbered: list[SavedNetwork] = []
     forwards: list[SavedForward] = []
+    existing: list[str] = []
     unavailable: dict[str, str] = {}
 
 
@@ -178,8 +180,6 @@ def _check_available(tx: Tx, planned: NetworkPlan, saved: SavedForward) -> bool:
     network = find_network_id(tx, saved.network, planned.project)
     if network is None and all(other.name != saved.network for other in planned.created):
         raise NotFound(f'The network "{saved.network}" does not exist')
-    if network and tx.get(FORWARDS, saved.record.key, network):
-        return False
     is_new = tx.get(HOLDINGS, address) is None
     external_addresses.check_new(tx, planned.project, address)
     forwards.reserve(tx, network or "", address, 0)
@@ -245,21 +245,29 @@ class NetworkRestores:
 
     async def check_addresses(self, planned: NetworkPlan, *, is_permitted: bool) -> NetworkPlan:
         """Return a plan without the fixed addresses that cannot be had. The data matters more than an address."""
+        view = self._node.store.view()
+        usable = []
+        existing = []
         unavailable = {}
         for saved in planned.forwards:
             address = saved.record.listen_address
+            if view.get(FORWARDS, saved.record.key, find_network_id(view, saved.network, planned.project) or ""):
+                existing.append(address)
+                usable += [saved] if is_permitted else []  # Its own targets find the restored instances anyway.
+                continue
             try:
                 if not is_permitted:
                     raise Forbidden("You may not change the networks of the project")
                 is_new = await self._node.store.evaluate(partial(_check_available, planned=planned, saved=saved))
                 # A recovery announces no address until it is confirmed, and the old cluster may answer until then.
-                is_probed = is_new and not is_paused(self._node.store.view())
+                is_probed = is_new and not is_paused(view)
                 if is_probed and await trio.to_thread.run_sync(is_in_use, address):
                     raise Invalid("A machine on the network is using it")
             except (AlreadyExists, Forbidden, Invalid, NotFound) as error:
                 unavailable[address] = error_message(error)
-        usable = [saved for saved in planned.forwards if saved.record.listen_address not in unavailable]
-        return msgspec.structs.replace(planned, forwards=usable, unavailable=unavailable)
+            else:
+                usable.append(saved)
+        return msgspec.structs.replace(planned, forwards=usable, existing=existing, unavailable=unavailable)
 
     async def create(self, planned: NetworkPlan, requestor: str) -> None:
         """Create the missing ACLs and overlays."""

@@ -100,6 +100,8 @@ def test_scheduled_backup_restores_the_stack_and_a_harmless_copy(
         api.lxc("config", "set", "shop-db", "backups.schedule=@yearly")
         listed = within(60, "the schedule has made a backup", lambda: backups_of(api, "shop"))
         assert sorted(row["name"] for row in listed) == ["shop-db", "shop-job", "shop-web"]
+        states = [offsite.status_of(api, row["name"]) for row in listed]
+        assert {(state["stack"], state["schedule"], state["status"]) for state in states} == {("shop", "@yearly", "OK")}
         assert backup(api, "list", "shop").count(listed[0]["id"].partition("-")[0]) == 1
         client.wait_for_uploads()
         late = client.acknowledged[-1]
@@ -123,6 +125,10 @@ def test_scheduled_backup_restores_the_stack_and_a_harmless_copy(
         api.lxc("network", "delete", name)
     compose(api, path, "down", "--volumes")
     api.lxc("network", "acl", "delete", "guard")
+    api.lxc("network", "create", "other", "--type=overlay")
+    api.lxc("network", "forward", "create", "other", address)
+    assert f"Do not restore the address {address}" in backup(api, "restore", "shop", "--dry-run")
+    api.lxc("network", "delete", "other")
     assert "Started shop-db, shop-web" in backup(cluster[3], "restore", "shop")
     rows, files = uploads.stored(api, "shop")
     assert before <= rows <= files and late not in files
@@ -133,6 +139,22 @@ def test_scheduled_backup_restores_the_stack_and_a_harmless_copy(
         client.wait_for_uploads()
     assert "Nothing to change" in compose(api, path, "up")
     compose(api, path, "down", "--volumes")
+
+
+def test_instances_that_form_a_stack_are_due_together(cluster: Cluster) -> None:
+    api = cluster[1]
+    schedules = {"early": "0 0 1 1 *", "late": "0 0 1 7 *"}
+    for name, schedule in schedules.items():
+        api.lxc("init", "--empty", name, "--target=m2", "--config", f"backups.schedule={schedule}")
+    backup(api, "run", *schedules)
+    for name in schedules:
+        api.lxc("config", "set", name, "stack.name=pair")
+    assert "before the instance joined stack pair" in offsite.status_of(api, "late")["message"]
+    backup(api, "run", "pair")
+    states = [offsite.status_of(api, name) for name in schedules]
+    assert [state["status"] for state in states] == ["OK", "OK"]
+    assert states[0]["next_backup_at"] == states[1]["next_backup_at"]
+    api.lxc("delete", *schedules)
 
 
 def test_restore_in_place_of_a_protected_stack_whose_services_have_changed(

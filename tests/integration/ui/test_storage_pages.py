@@ -262,6 +262,35 @@ def test_volume_of_a_stopped_container_is_browsed(ui: Ui, member: Daemon, cluste
     assert download(ui, "invoice") == b"kept"
 
 
+def test_restore_dialog_offers_the_whole_stack(
+    ui: Ui, member: Daemon, cluster_fingerprint: str, tmp_path: Path
+) -> None:
+    names = ("shop-db", "shop-web")
+    for name in names:
+        create(member, "default", name, cluster_fingerprint, config={"stack.name": "shop"}, start=True)
+        write_note(member, "default", name, "saved")
+    add_target(member, "far", tmp_path / "repository")
+    backup(member, "run", "shop")
+    id = backups_of(member, "shop-web")[0]["id"]
+    for name in names:
+        write_note(member, "default", name, "changed")
+
+    ui.go("/instances/shop-web/backups")
+    dialog = ui.page.get_by_role("dialog")
+    ui.button(f"Restore backup {id} of instance shop-web").click()
+    expect(dialog).to_contain_text("This restores shop-db, shop-web from one moment")
+    ui.fill({"How": "replace"}, dialog)
+    check(ui)
+    dialog.get_by_role("button").last.click()
+    expect(dialog.get_by_role("listitem")).to_contain_text([f"Overwrite instance {name}" for name in names])
+    ui.button("Restore like this").click()
+    expect(dialog).to_have_count(0, timeout=90_000)
+    for name in names:
+        assert member.lxc("exec", name, "--", "cat", "/note").stdout == b"saved"
+    member.lxc("stop", "--force", *names)
+    remove_everything(member)
+
+
 def test_file_is_restored_by_browsing_a_backup(
     ui: Ui, member: Daemon, cluster_fingerprint: str, tmp_path: Path
 ) -> None:
