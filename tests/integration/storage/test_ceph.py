@@ -410,8 +410,9 @@ def test_stack_with_a_common_volume_moves_and_fails_over_as_a_whole(pool: CephCl
 
     def runs_on() -> str:
         """Return the member on which both containers run, once they do and can read the common volume."""
-        [(location, status)] = {(found["location"], found["status"]) for found in api.get("/1.0/instances?recursion=1")}
-        assert status == "Running"
+        states = {(found["location"], found["status"]) for found in api.get("/1.0/instances?recursion=1")}
+        location, _status = min(states)
+        assert states == {(location, "Running")}
         for name in names:
             assert api.lxc("exec", name, "--", "cat", "/data/note", timeout=300).stdout == b"kept"
         return str(location)
