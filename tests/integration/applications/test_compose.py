@@ -183,6 +183,31 @@ def test_data_survives_a_renaming_and_down_once_it_is_external(
     assert [name for name in names(cluster, "storage-volumes/custom") if "book" in name] == ["book_rows"]
 
 
+def test_stacks_on_a_shared_network_keep_their_names_apart(cluster: Cluster, shell_image: str, tmp_path: Path) -> None:
+    api = cluster[1]
+    api.post("/1.0/networks", {"name": "proxy", "type": "overlay", "config": {"ipv6.address": "none"}})
+    paths = []
+    for stack in ("shop", "blog"):
+        command = ["sh", "-c", f"mkdir -p /tmp/www; printf {stack} >/tmp/www/index.html; httpd -f -h /tmp/www"]
+        service = {"image": shell_image, "init": True, "command": command, "networks": ["proxy"]}
+        document = {"services": {"web": service}, "networks": {"proxy": {"external": True}}}
+        paths.append(write_stack(tmp_path / stack, document))
+        output = compose(api, paths[-1], "up")
+        assert ('the name "web" is left out' in output) == (stack == "blog")
+
+    def page(client: str, name: str) -> str:
+        return api.lxc("exec", client, "--", "sh", "-c", f"wget -qO- {name} 2>&1; true").stdout.decode()
+
+    within(30, "the second stack is reached by its full name", lambda: page("shop-web", "blog-web") == "blog")
+    within(30, "each stack finds its own service", lambda: page("shop-web", "web") == "shop")
+    assert page("blog-web", "web") == "blog"
+    for path in paths:
+        assert "Nothing to change" in compose(api, path, "up")
+    for path in paths:
+        compose(api, path, "down", "--volumes")
+    api.delete("/1.0/networks/proxy")
+
+
 @pytest.mark.parametrize("has_networks", [False, True])
 def test_two_stacks_in_a_restricted_project(
     cluster: Cluster, cluster_registry: Registry, shell_image: str, tmp_path: Path, has_networks: bool
