@@ -61,7 +61,7 @@ IN_PROJECT = re.compile(
     r"|GET /1\.0/networks(?!/<name>/(forwards|load-balancers)).*"
     r"|GET /1\.0/(storage-pools|storage-volumes|projects|operations|events|metrics).*"
     r"|GET /1\.0/network-allocations|\w+ /1\.0/diverged-data.*"
-    r"|GET /1\.0/instance-states|POST /1\.0/remote-images"
+    r"|GET /1\.0/(instance-states|protection)|POST /1\.0/remote-images"
 )
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.harness import failover, offsite
 from tests.harness.compose import fetch
-from tests.harness.daemons import LXD_NODE, Cluster, Daemon, within
+from tests.harness.daemons import LXD_NODE, ApiError, Cluster, Daemon, within
 from tests.harness.external_addresses import Neighbor
 from tests.harness.manual import shell
 from tests.harness.restricted import Client
@@ -139,3 +139,27 @@ def test_restricted_user_protects_a_group_from_a_remote(cluster: Cluster, tmp_pa
         assert len(api.get("/1.0/offsite-backups?project=team&name=back")) == 1
     assert "to m3 in project team" in run("move", "corp:back", "--target=m3")
     assert "from m3 to" in run("protect", "corp:back")
+
+
+@pytest.mark.release
+def test_tenant_gets_only_a_granted_address_and_a_killed_daemon_loses_nothing(cluster: Cluster, tmp_path: Path) -> None:
+    api = cluster[1]
+    keys = ("restricted=true", "restricted.backups=allow", "restricted.networks.subnets=10.94.0.124/32")
+    features = ("features.networks=true", "features.images=false")
+    api.command("project", "create", "own", *(f"--config={key}" for key in (*keys, *features)))
+    api.lxc("launch", "bb", "mine", "--project=own", "--target=m3")
+    tenant = Client.generate(tmp_path / "tenant").trust(cluster.members, ["own"])
+    url = "/1.0/instances/mine/protection?project=own"
+    with pytest.raises(ApiError, match="may not use the listen address"):
+        tenant.call(api, "PUT", url, {"address": "10.94.0.125"})
+    assert not tenant.call(api, "GET", url)["is_protected"]
+
+    tenant.call(api, "PUT", url, {"address": "10.94.0.124"}, wait=False)
+    cluster[3].kill()
+    cluster[3].start().wait_ready()
+    assert tenant.call(api, "GET", url)["is_protected"]
+    within(
+        60, "a repeated request completes it", lambda: tenant.call(api, "PUT", url, {"address": "10.94.0.124"}) or True
+    )
+    assert failover.status(api, "mine")["status"] == "Protected"
+    assert tenant.call(api, "GET", "/1.0/offsite-backups?project=own")

@@ -117,7 +117,10 @@ def test_two_members_return_on_one_server_after_a_rehearsal_and_a_crash(hosts: C
     old.lxc("config", "trust", "add", f"{tenant.pair}.crt", "--restricted", "--projects", "shop")
     old.lxc("project", "create", "capped", "-c", "limits.disk=1GiB")
     old.lxc("storage", "volume", "create", "default", "small", "size=8MiB", "--project=capped", "--target=m1")
-    backup(old, "run", "configuration")
+    old.lxc("network", "create", "public", "--type=overlay")
+    old.lxc("init", "--empty", "served", "--network=public")
+    old.lxc("network", "forward", "create", "public", "192.0.2.100", "target_instance=served")
+    backup(old, "run", "served", "configuration")
     old.lxc("init", "--empty", "latecomer")
     backup(old, "run", "latecomer")
     assert "newly installed" in refused(old, "recover", str(vault), "--key-file", str(tmp_path / "vault.key"))
@@ -140,10 +143,11 @@ def test_two_members_return_on_one_server_after_a_rehearsal_and_a_crash(hosts: C
     new.kill()
     new.start().wait_ready()
 
-    stopped = dict.fromkeys(
-        ("default/on-m1", "default/on-m2", "default/peer", "default/latecomer", "shop/register"), "Stopped"
-    )
+    names = ("on-m1", "on-m2", "peer", "latecomer", "served")
+    stopped = dict.fromkeys([*(f"default/{name}" for name in names), "shop/register"], "Stopped")
     assert states(new) == stopped
+    assert new.get("/1.0/instances/served/protection")["addresses"][0]["targets"] == ["all ports to served"]
+    assert new.get("/1.0/networks/public/forwards/192.0.2.100")["config"]["target_address"]
     assert "recovered from backups" in refused(new, "run")
     assert "recovered from backups" in refused(new, "target", "prune", "vault")
     assert b"recovered from backups" in new.command("doctor", check=False).stdout
