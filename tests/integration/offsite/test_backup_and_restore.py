@@ -255,6 +255,32 @@ def test_killed_daemon_leaves_no_half_of_a_group(cluster: Cluster, step: str) ->
 
 
 @pytest.mark.release
+@pytest.mark.parametrize("step", ["staged", "decided", "replace"])
+def test_stack_runs_with_the_old_or_the_restored_data_after_a_killed_daemon(cluster: Cluster, step: str) -> None:
+    server = cluster[1]
+    stack = f"whole-{step}"
+    names = launch_group(server, stack, "fast")
+    for name in names:
+        server.lxc("config", "set", name, f"stack.name={stack}", "boot.host_shutdown_timeout=1")
+    backup(server, "run", stack)
+    for name in names:
+        shell(server, name, "echo late > /own; echo late > /data/all")
+    url = f"{BACKUPS}/{backups_of(server, stack)[0]['id']}/restore"
+    with at(server, step) as held:
+        server.request("POST", url, {"stack": True, "replace": True})
+        within(60, "the step is reached", held.read_text)
+        server.kill()
+    server.start().wait_ready()
+    within(60, "the restore is concluded", lambda: not list(server.mounted.glob("notes/backup-restores/*")))
+    for name in names:
+        expected = ["late", "late"] if step == "staged" else [name, *names]
+        assert shell(server, name, "cat /own /data/all").split() == expected
+    first, second = (server.get(f"/1.0/instances/{name}")["last_used_at"] for name in names)
+    assert second < first
+    remove(server, " ".join(names), stack)
+
+
+@pytest.mark.release
 def test_editor_of_one_instance_cannot_back_up_its_group(cluster: Cluster, tmp_path: Path) -> None:
     server = cluster[1]
     first, second = launch_group(server, "duo", "fast")

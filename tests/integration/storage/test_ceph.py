@@ -16,7 +16,7 @@ import pytest
 
 from lxdnode.drivers.storage.base import FILES
 from lxdnode.drivers.storage.ceph.cli import COMMAND_TIMEOUT
-from tests.harness import failover, pool_recovery
+from tests.harness import failover, offsite, pool_recovery
 from tests.harness.ceph import Ceph
 from tests.harness.daemons import ApiError, Cluster, Daemon, processes_of, within
 from tests.harness.lxd import Lxd, find_lxd
@@ -458,6 +458,23 @@ def test_stack_with_a_common_volume_moves_and_fails_over_as_a_whole(pool: CephCl
     pool.one.start().wait_ready()
     api.lxc("delete", "--force", *names, timeout=300)
     api.delete(f"{POOLS}/shared/volumes/custom/data")
+
+
+def test_backup_of_a_stack_has_the_volume_of_a_stopped_service(pool: CephCluster, tmp_path: Path) -> None:
+    api = pool.one
+    volume = f"{POOLS}/shared/volumes/custom/data"
+    pool.two.post(f"{POOLS}/shared/volumes/custom", {"name": "data", "config": {"size": "64MiB"}})
+    root = {"root": {"type": "disk", "path": "/", "pool": "shared"}}
+    data = {"data": {"type": "disk", "pool": "shared", "source": "data", "path": "/data"}}
+    for name, devices in (("c1", root), ("c2", root | data)):
+        body = {"name": name, "source": {"type": "none"}, "config": {"stack.name": "shop"}, "devices": devices}
+        api.post("/1.0/instances?target=m1", body)
+    offsite.add_target(api, "vault", tmp_path / "vault")
+    offsite.backup(api, "run", "shop")
+    assert [[saved["name"] for saved in row["volumes"]] for row in offsite.backups_of(api, "shop")] == [["data"]] * 2
+    assert "Overwrite volume shared/data" in offsite.backup(api, "restore", "shop", "--replace")
+    offsite.remove_everything(api)
+    api.delete(volume)
 
 
 def test_former_owner_releases_the_custom_volume_that_it_mounts_after_a_power_cut(pool: CephCluster) -> None:
