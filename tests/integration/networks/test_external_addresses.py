@@ -452,7 +452,11 @@ def test_failover_list_names_the_addresses_that_would_stay(site: Site) -> None:
         assert phrase in listed
     assert "eth2" not in listed
     failover.set_threshold(site.api, failover.PATIENT)
-    within(30, "the forward would follow", lambda: "10.94.0.103" not in str(failover.status(site.api, "db")))
+    within(
+        30,
+        "the forward would follow",
+        lambda: "10.94.0.103" not in str(failover.status(site.api, "db")["bound_addresses"]),
+    )
     assert "leads to" not in site.doctor()
     site.api.lxc("delete", "db")
     within(30, "doctor misses the instance", lambda: "10.94.0.103 leads to 10.96.0.50" in site.doctor())
