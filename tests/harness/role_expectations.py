@@ -85,7 +85,8 @@ def _collection(path: str, kind: str, listing: str = "view project") -> list[tup
 _VOLUMES = "storage-pools/x/volumes"
 _RULES = [
     (r"GET (/|/1.0|/healthz|/readyz|/ui.*|/.well-known/.*)|\w+ /oidc/.*", ANYONE),
-    (r"\w+ /internal/(acme|(containers|volumes|images|backup-targets)/.*|.*/(problems|refetch|chunks))", MEMBER),
+    (r"\w+ /internal/(acme|replicas(/x)?|originals|trash-usage)", MEMBER),
+    (r"\w+ /internal/((containers|volumes|images|backup-targets)/.*|.*/(problems|refetch|chunks))", MEMBER),
     (r"GET (metadata/[a-z-]+|cluster(/(members|groups)(/x)?)?|auth/(roles|identities/current))", ANYONE),
     (r"GET (certificates|logins|downloads/.*)|POST (logins|downloads)", ANYONE),
     (r"GET auth/identities(/x)?|POST (logins/password|auth/invitations/(show|accept))", ANYONE),
