@@ -146,13 +146,18 @@ class Executor:
             config={key: value for key, value in service.config.items() if key != "boot.autostart"},
             devices={name: device for name, device in service.devices.items() if "pool" not in device},
         )
+        config = {IMAGE: service.image}
         if not plan.owned_instances(stack.owner, site):
+            kept = plan.kept_volumes(stack, site)
             # The daemon places the first instance, and with it the stack, where this disk is. A restricted client
             # may not name that member. The step that attaches the service's own volumes removes the disk.
-            for volume in plan.kept_volumes(stack, site)[:1]:
+            for volume in kept[:1]:
                 disk = {"type": "disk", "pool": volume["pool"], "source": volume["name"], "path": "/.placement"}
                 bare.devices["placement"] = disk | {"readonly": "true"}
-        body = plan.merged(bare, {"config": {IMAGE: service.image}, "devices": {}})
+            # Protection usually comes last. But the volume of a protected instance admits only protected ones.
+            if stack.wants_protection and any(volume.get("used_by") for volume in kept):
+                config["cluster.failover"] = "true"
+        body = plan.merged(bare, {"config": config, "devices": {}})
         body |= {"name": service.instance, "source": image_source(service.image)}
         member = site.member if any(other.uses_host for other in stack.services) else ""
         self._project.run(f"Creating {service.instance}", self._project.url("instances", target=member), body)

@@ -170,6 +170,7 @@ class Stack:
         forward: The forward of the external address as in the API, with the name of its `network`.
         notes: Where the result differs from Docker's.
         inactive: The instance names of the services of inactive profiles, which are left as they are.
+        wants_protection: The stack is to be protected, or to stay so.
     """
 
     owner: Owner
@@ -179,3 +180,4 @@ class Stack:
     forward: Json | None
     notes: tuple[str, ...]
     inactive: frozenset[str] = frozenset()
+    wants_protection: bool = False

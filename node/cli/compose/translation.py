@@ -144,6 +144,7 @@ class _Translation:
             forward=forward,
             notes=tuple(dict.fromkeys(self._notes)),
             inactive=frozenset(map(self._owner.instance_name, self._document.get(INACTIVE, ()))),
+            wants_protection=self._options.protect,
         )
 
     def _depths(self) -> dict[str, int]:

@@ -83,6 +83,23 @@ def test_service_joins_a_group_that_loses_its_protection(cluster: Cluster, shell
     compose(cluster[1], path, "down", "--volumes")
 
 
+def test_stack_mounts_the_volume_of_a_protected_instance(cluster: Cluster, shell_image: str, tmp_path: Path) -> None:
+    api = cluster[1]
+    api.lxc("storage", "volume", "create", "default", "media", "--target=m2")
+    api.lxc("init", "bb", "library", "--target=m2", "-c", "cluster.failover=true")
+    api.lxc("storage", "volume", "attach", "default", "media", "library", "/media")
+    services = {
+        "a": {"image": shell_image, "init": True},
+        "b": {"image": shell_image, "init": True, "volumes": ["media:/m"]},
+    }
+    path = write_stack(tmp_path / "player", {"services": services, "volumes": {"media": {"external": True}}})
+    compose(api, path, "up", "--protect")
+    assert failover.wait_protected(api, "library")["group"] == ["player-a", "player-b"]
+    compose(api, path, "down", "--volumes")
+    api.lxc("delete", "library")
+    api.lxc("storage", "volume", "delete", "default", "media")
+
+
 def test_shared_volume_and_several_networks(cluster: Cluster, shell_image: str, tmp_path: Path) -> None:
     base = {"image": shell_image, "init": True}
     services = {
