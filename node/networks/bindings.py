@@ -35,7 +35,13 @@ def resolve(view: View, network: str, record: Forward, find: Callable[[str], str
     """
     old = view.get(FORWARDS, record.key, network) or Forward()
     before = old.targets
-    known = {before[key].instance: binding for key, binding in old.bindings.items()}
+    # An entry whose ports are edited keeps its instance. A further entry looks the name up, because projects that share
+    # a network can have instances of the same name.
+    known = {
+        before[key].instance: binding
+        for key, binding in old.bindings.items()
+        if key not in record.targets or before[key].instance.endswith(MISSING)
+    }
     # When lxc changes a forward, it drops the fields of each port that it does not know.
     without_field = {port.key for port in record.ports if port.target_instance is UNSET}
     targets = {}

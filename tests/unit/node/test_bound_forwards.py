@@ -136,6 +136,14 @@ def test_address_stays_in_its_project(site: Site) -> None:
     assert site.web == (site.port("web").ipv4, "back")
 
 
+def test_further_port_looks_its_instance_up_again(site: Site) -> None:
+    """The client's project may have another instance with the name of one that is bound already."""
+    network = holding_of(site.view, ADDRESS).network
+    record = replace(site.forward, ports=[*site.forward.ports, replace(SQL, listen_port="443")])
+    site.transact(lambda tx: forwards.put(tx, network, record, lambda _name: "web"))
+    assert [site.forward.bindings[key].instance for key in ("5432/tcp", "443/tcp")] == ["db", "web"]
+
+
 def test_ports_of_a_missing_instance_do_not_reach_the_default_target(site: Site) -> None:
     site.remove("db")
     rules = [rule for rule in balancing.ruleset(site.service.distribution()) if rule.startswith("ip daddr")]
