@@ -34,14 +34,17 @@ def check_transaction(tx: Tx) -> None:
         old = tx.peek.get(INSTANCES, id)
         if old is None or stacks.key_of(old) != stacks.key_of(record):
             _check_member(tx, id, record, is_joining=True)
-            _take_protection(tx, id, record)
-        elif old.phase == "pending" and record.phase == "created":  # The stack may have left during the creation.
+            if FAILOVER not in record.config or id in tx.restored:
+                _take_protection(tx, id, record)
+        elif old.phase == "pending" and record.phase == "created":  # The stack may have changed during the creation.
             _check_member(tx, id, record, is_joining=False)
+            _take_protection(tx, id, record)
     checked = set[tuple[str, str]]()
-    for id, record in in_stacks.items():
-        if stacks.key_of(record) not in checked and _may_split_protection(tx, id, record):
+    for id in in_stacks:
+        record = tx.get(INSTANCES, id)  # It may have got the stack's protection above.
+        if record and stacks.key_of(record) not in checked and _may_split_protection(tx, id, record):
             checked.add(stacks.key_of(record))
-            _check_protection(tx, record)
+            _check_protection(tx, id, record)
 
 
 def _changed_instances(tx: Tx) -> Iterator[str]:
@@ -77,9 +80,9 @@ def _check_member(tx: Tx, id: str, instance: Instance, *, is_joining: bool) -> N
 
 
 def _take_protection(tx: Tx, id: str, instance: Instance) -> None:
-    """Give a joining instance the protection of its stack, unless the client has asked for the opposite."""
+    """Give an instance the protection of the instances that were in its stack before."""
     earlier = (record for other, record in _others(tx, id, instance).items() if tx.peek.get(INSTANCES, other))
-    if (other := next(earlier, None)) is None or (FAILOVER in instance.config and id not in tx.restored):
+    if (other := min(earlier, key=lambda record: record.phase == "pending", default=None)) is None:
         return
     is_protected = failover_policy.is_requested(tx, other)
     if is_protected != failover_policy.is_requested(tx, instance):
@@ -96,11 +99,14 @@ def _may_split_protection(tx: Tx, id: str, instance: Instance) -> bool:
     return failover_policy.is_requested(tx.peek, old) != failover_policy.is_requested(tx.preview(), instance)
 
 
-def _check_protection(tx: Tx, instance: Instance) -> None:
-    if len({failover_policy.is_requested(tx, record) for record in _others(tx, "", instance).values()}) < 2:
+def _check_protection(tx: Tx, id: str, instance: Instance) -> None:
+    # `protect` leaves out an instance that is being created, which takes the stack's protection when it is complete.
+    others = (record for record in _others(tx, id, instance).values() if record.phase != "pending")
+    is_protected = failover_policy.is_requested(tx, instance)
+    if all(failover_policy.is_requested(tx, other) == is_protected for other in others):
         return
     stack = stacks.name_of(instance)
-    value, command = ("true", "protect") if failover_policy.is_requested(tx, instance) else ("false", "unprotect")
+    value, command = ("true", "protect") if is_protected else ("false", "unprotect")
     raise Invalid(
         f'Instance "{instance.name}" cannot have {FAILOVER}={value} on its own, because the stack "{stack}" is '
         f'protected as a whole or not at all. To change the whole stack, run "lxd-node {command} {stack}'

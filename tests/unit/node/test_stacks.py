@@ -101,6 +101,14 @@ def test_instance_that_joins_gets_the_protection_unless_it_cannot_fail_over() ->
         cluster.configure("d", SHOP)
 
 
+def test_stack_can_be_protected_while_a_service_is_being_created() -> None:
+    cluster = shop({"a": "", "b": ""})
+    cluster.change("b", phase="pending")
+    cluster.configure("a", PROTECTED)
+    cluster.change("b", phase="created")
+    assert failover_policy.is_protected(cluster.view, "b")
+
+
 def test_protected_stack_can_be_changed_without_three_members() -> None:
     cluster = shop({"a": "", "b": "", "c": "", "d": ""}, is_protected=True)
     cluster.commit(lambda tx: tx.delete(MEMBERS, "3"))
