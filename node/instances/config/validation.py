@@ -25,6 +25,7 @@ from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import is_set
 from lxdnode.drivers.oci.config import application_of, is_application
 from lxdnode.node.errors import Invalid, NotFound, error_context, not_found
+from lxdnode.node.instances.config.volatile import UNFINISHED_RESTORE
 from lxdnode.node.networks import nic_acls, nic_aliases
 from lxdnode.node.records.instance_keys import APPLICATION_KEYS, INSTANCE_KEYS, validate_config
 from lxdnode.node.records.instances import Config, Devices, Expanded, Instance, apply_profiles
@@ -141,6 +142,8 @@ def _keys_to_validate(known: Mapping[str, str], config: Config, previous: Config
 def check_volatile(given: Config, old: Config) -> None:
     """Raise Invalid if an update gives a known `volatile.*` key an invalid value."""
     changed = {key: value for key, value in given.items() if old.get(key) != value}
+    if UNFINISHED_RESTORE in changed:  # It would also prevent the backups of the other instances of its group.
+        raise Invalid(f"Only a restore sets {UNFINISHED_RESTORE}. A client can only unset it")
     try:
         INSTANCE_KEYS.validate(INSTANCE_KEYS.known(changed))
     except ValueError as error:
