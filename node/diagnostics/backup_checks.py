@@ -1,7 +1,7 @@
 """Diagnostic checks of off-site backups."""
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.restic.repository import program
@@ -29,16 +29,30 @@ async def check_backups(context: Context) -> list[Finding]:
             groups[coverage.target.name, type].append(coverage)
     findings = list(_targets(view))
     for (target, type), group in groups.items():
-        # Each object is notified by itself, but a target that is down must not cause thousands of warnings.
-        separate = group[:_MAX_NAMED] if target else []
-        findings += [_finding(target, type, [one], f"{target}: {one.subject.label}") for one in separate]
-        if rest := group[len(separate) :]:
-            findings.append(_finding(target, type, rest, target))
+        findings += findings_for(target, type, group)
     return findings
 
 
+def findings_for(target: str, type: FindingType, affected: Sequence[Coverage]) -> list[Finding]:
+    """Return the findings for the objects that have the same problem on a target, or that lack a target."""
+    objects = list({_label(type, coverage): coverage for coverage in affected}.values())
+    # Each object is notified by itself, but a target that is down must not cause thousands of warnings.
+    separate = objects[:_MAX_NAMED] if target else []
+    findings = [_finding(target, type, [coverage], f"{target}: {_label(type, coverage)}") for coverage in separate]
+    if rest := objects[len(separate) :]:
+        findings.append(_finding(target, type, rest, target))
+    return findings
+
+
+def _label(type: FindingType, coverage: Coverage) -> str:
+    """Name what has a problem. A stack is backed up as a whole, but each of its services has its own restore test."""
+    subject = coverage.subject
+    is_whole_stack = subject.stack and type is not FindingType.RESTORE_TEST_FAILED
+    return f"stack {subject.project}/{subject.stack}" if is_whole_stack else subject.label
+
+
 def _finding(target: str, type: FindingType, group: list[Coverage], subject: str) -> Finding:
-    labels = [coverage.subject.label for coverage in group[:_MAX_NAMED]]
+    labels = [_label(type, coverage) for coverage in group[:_MAX_NAMED]]
     names = ", ".join(labels) + (f" and {len(group) - len(labels)} more" if len(group) > len(labels) else "")
     if not target:
         message = f"{SCHEDULE} is set for {names}, but there is no backup target"

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from lxdnode.node.cli.output import show
-from lxdnode.node.diagnostics import stack_findings
+from lxdnode.node.diagnostics import backup_checks, stack_findings
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Finding
 from lxdnode.node.errors import Invalid, NodeError
@@ -14,6 +14,7 @@ from lxdnode.node.failover import targets
 from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.moves import volumes
+from lxdnode.node.offsite_backups.coverage import Subject
 from lxdnode.node.records import stacks
 from lxdnode.node.records.instances import Instance
 from lxdnode.node.records.members import MEMBERS
@@ -179,6 +180,22 @@ def test_stack_is_down_if_any_service_is() -> None:
 def test_each_failover_of_a_stack_is_an_event_of_its_own() -> None:
     events = [late(name, "shop", f"failed over at {hour}", is_event=True) for name in "ab" for hour in (5, 6)]
     assert len({finding.subject for finding in stack_findings.merge(events)}) == 2
+
+
+@pytest.mark.parametrize(
+    ("type", "labels"),
+    [
+        (FindingType.BACKUP_FAILED, ["stack default/shop", "instance default/c"]),
+        (FindingType.RESTORE_TEST_FAILED, [f"instance default/{name}" for name in "abc"]),
+    ],
+)
+def test_failed_backup_of_a_stack_is_one_finding(type: FindingType, labels: list[str]) -> None:
+    stack_of = {"a": "shop", "b": "shop", "c": ""}
+    subjects = (
+        Subject("instance", name, "default", name, 1, "@daily", stack=stack) for name, stack in stack_of.items()
+    )
+    findings = backup_checks.findings_for("vault", type, [Mock(subject=subject) for subject in subjects])
+    assert [finding.subject for finding in findings] == [f"vault: {label}" for label in labels]
 
 
 def test_table_shows_a_stack_together(capsys: pytest.CaptureFixture[str]) -> None:
