@@ -7,6 +7,7 @@ from typing import Literal
 from lxdnode.api.request import ApiRequest
 from lxdnode.drivers.instance_type import INSTANCE_TYPES
 from lxdnode.node.auth.grants import Entitlement
+from lxdnode.node.errors import Forbidden
 from lxdnode.node.projects import restrictions
 from lxdnode.node.projects.uploads import Decompression, Upload
 from lxdnode.node.records.projects import (
@@ -179,6 +180,16 @@ async def check_target_allowed(request: ApiRequest) -> None:
     """Raise Forbidden if a restricted client chooses a member although its project does not allow that."""
     if request.query.get("target") and not request.may(Entitlement.CHOOSE_MEMBER):
         restrictions.check_action(await request.view(), request.project, restrictions.TARGET)
+
+
+def may_choose_member(request: ApiRequest, view: View) -> bool:
+    """Return whether `check_target_allowed` would let the client choose a member."""
+    if not request.may(Entitlement.CHOOSE_MEMBER):
+        try:
+            restrictions.check_action(view, request.project, restrictions.TARGET)
+        except Forbidden:
+            return False
+    return True
 
 
 async def check_restricted(permission: Permission | None, request: ApiRequest) -> None:

@@ -7,13 +7,20 @@ from typing import Any
 from urllib.parse import quote
 
 import msgspec
+import structlog
 from quart.wrappers import Response
 
 from lxdnode.api import config_secrets
 from lxdnode.api.filtering import apply_filter
 from lxdnode.api.forward import OnOtherMember, forward
 from lxdnode.api.instance_json import InstanceJsonCache, LiveState, render_backup, render_instance, render_snapshot
-from lxdnode.api.permissions import Permission, check_target_allowed, limit_decompression, limit_upload
+from lxdnode.api.permissions import (
+    Permission,
+    check_target_allowed,
+    limit_decompression,
+    limit_upload,
+    may_choose_member,
+)
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.request import fields as parse_fields
 from lxdnode.api.responses import WithList, empty, encoder, etag_of, operation, sync, sync_list, sync_with_list
@@ -66,6 +73,7 @@ from lxdnode.node.records.storage import POOLS
 from lxdnode.node.storage import backup_db, disks
 from lxdnode.node.store.tables import Tx, View
 
+logger = structlog.get_logger(__name__)
 blueprint = ApiBlueprint("instances", __name__)
 
 BACKUP = "application/octet-stream"
@@ -186,6 +194,8 @@ async def create_instance(request: ApiRequest) -> Response:
     if body.source.type == "migration" or isinstance(origin, source.RemoteCopySource):
         if body.start:  # A migrated instance that was running is started.
             wanted = replace(wanted, config={**wanted.config, "volatile.last_state.power": "RUNNING"})
+        if left_out := creation.left_out(body, wanted):
+            logger.info("leaving settings out of a copy", instance=wanted.name, project=wanted.project, keys=left_out)
         copied = origin if isinstance(origin, source.RemoteCopySource) else None
         return await receive_instance(request, body.source, wanted, copied)
     if isinstance(origin, source.RemoteImageSource):
@@ -316,12 +326,17 @@ async def _import(request: ApiRequest) -> Response:
         trusted=is_trusted or (request.caller.is_admin and request.node.settings.flag("backups.trusted")),
         devices=devices,
         project=request.project,
+        is_member_fixed=not may_choose_member(request, view),
     )
 
     async def restore(operation: Operation) -> None:
-        await importer.restore(
+        warnings = await importer.restore(
             request.node, request.services.instances.lifecycle, tarball, operation.id, request.caller.author, options
         )
+        if warnings:  # lxc shows no metadata of this operation.
+            name = options.name or tarball.index.name
+            logger.warning("importing outside a stack", instance=name, project=options.project, reason=warnings[0])
+            operation.update(metadata={"warnings": warnings})
 
     return start_operation(
         request,

@@ -41,6 +41,7 @@ def check_transaction(tx: Tx) -> None:
             if (stacks.key_of(old) if old else None) != stacks.key_of(instance):
                 _check_stack(tx, id, instance)
                 _check_stack(tx, id, old)
+                _check_new_stack(tx, instance)
             if _rolled_back(tx.peek, instance) - _rolled_back(
                 tx.peek, old if old and old.project == instance.project else None
             ):
@@ -66,6 +67,26 @@ def check_shared_alias(tx: Tx, project: str, alias: str, owners: Iterable[str]) 
         )
 
 
+def check_chosen_uuid(tx: Tx) -> None:
+    """Raise Forbidden for a restricted client. A UUID decides which instance is the original of a deleted one."""
+    if origin.get().account is not None and not tx.is_mandatory:
+        raise Forbidden("not authorized: only an administrator can choose a volatile.uuid. Leave that key as it is")
+
+
+def may_bring_uuid(tx: Tx, project: str, network_projects: Iterable[str]) -> bool:
+    """Return whether an instance that the client imports or moves into a project may keep its UUID.
+
+    The instance would take the place of any deleted instance with that UUID, and get its fixed addresses.
+
+    Args:
+        network_projects: The projects of the networks that have those addresses.
+    """
+    if origin.get().account is None or tx.is_mandatory:
+        return True
+    may_bind = all(_allows(tx, Entitlement.EDIT_NETWORKS, owner) for owner in network_projects)
+    return may_bind and _allows(tx, Entitlement.EDIT, project)
+
+
 def _check_volumes(tx: Tx, old: Instance | Profile | None, new: Instance | Profile) -> None:
     added = _volumes(new) - (_volumes(old) if old and old.project == new.project else set())
     if added and not may_attach(tx.peek, partial(_allows, tx), new.project):
@@ -87,6 +108,18 @@ def _check_stack(tx: Tx, id: str, instance: Instance | None) -> None:
         raise Forbidden(
             f'not authorized: joining or leaving the stack "{stack}" needs can_edit on each of its instances: ask an '
             "administrator"
+        )
+
+
+def _check_new_stack(tx: Tx, instance: Instance) -> None:
+    """Refuse a new stack to the editor of a single instance. Deleted instances may return to a stack of that name."""
+    stack = stacks.name_of(instance)
+    if not stack or stacks.member_of(tx.peek, instance.project, stack) is not None:
+        return
+    if not any(_allows(tx, needed, instance.project) for needed in (Entitlement.CREATE, Entitlement.EDIT)):
+        raise Forbidden(
+            f'not authorized: creating the stack "{stack}" needs can_create_instances or can_edit_instances on '
+            f'project "{instance.project}": ask an administrator'
         )
 
 

@@ -263,10 +263,9 @@ class Orphans:
                 results[orphan] = OrphanResult(orphan.name, problem=str(error))
         for orphan, recovered in (await self._with_renamed_pools(metadata)).items():
             try:
+                remarks = self._missing_profiles(orphan, recovered) + self._moved_stack(orphan, recovered)
                 await work(orphan, recovered)
-                results[orphan] = OrphanResult(
-                    orphan.name, recovered.source + self._missing_profiles(orphan, recovered)
-                )
+                results[orphan] = OrphanResult(orphan.name, recovered.source + remarks)
             except (NodeError, DriverError) as error:
                 results[orphan] = OrphanResult(orphan.name, problem=str(error))
         return [results[orphan] for orphan in volumes]
@@ -293,6 +292,15 @@ class Orphans:
         names = recovered.record.profiles if isinstance(recovered.record, BackupInstance) else []
         missing = ", ".join(name for name in names if not profile_ids(view, project, [name]))
         return f", without the missing profiles {missing}" if missing else ""
+
+    def _moved_stack(self, orphan: _Orphan, recovered: OrphanMetadata) -> str:
+        """Return a remark that says how an adopted instance rejoins its stack on another member, or ""."""
+        project, name = split_qualified(orphan.volume.name)
+        if orphan.volume.kind is not Kind.CONTAINER or not isinstance(recovered.record, BackupInstance):
+            return ""
+        spec = importer.spec_from_backup(project, name, recovered.record, "")
+        warnings = instance_db.outside_moved_stack(self._node.store.view(), spec, self._node.member)[1]
+        return "".join(f". {warning}" for warning in warnings)
 
     def _write_records(self, tx: Tx, orphan: _Orphan, recovered: OrphanMetadata) -> str:
         """Write the records for an orphaned volume, and return the ID of its instance or custom volume.
@@ -330,6 +338,7 @@ class Orphans:
         spec = replace(importer.spec_from_backup(project, name, saved, ""), volume=keys, volume_description=description)
         if MARKER in name:
             spec = instance_db.as_copy(spec)
+        spec = instance_db.outside_moved_stack(tx, spec, self._node.member)[0]
         instance_db.reserve(tx, id, dataclasses.replace(spec, is_adopted=True), self._instances.host, "")
         instance_db.mark_created(tx, id)
         return id

@@ -163,6 +163,7 @@ class ImportOptions:
         pool: Target storage pool, or "" to use the pool in the backup.
         trusted: Allow configuration that grants privileges on this host.
         devices: Keys to override, by device name. Snapshots keep their devices.
+        is_member_fixed: The client cannot repeat the import on the member of the instance's stack.
     """
 
     name: str = ""
@@ -170,12 +171,13 @@ class ImportOptions:
     trusted: bool = False
     project: str = DEFAULT_PROJECT
     devices: Devices = field(default_factory=dict)
+    is_member_fixed: bool = False
 
 
 async def restore(
     node: Node, instances: Lifecycle, tarball: Tarball, operation: str, requestor: str, options: ImportOptions
-) -> None:
-    """Create a stopped instance and its snapshots from a backup tarball, then remove the tarball.
+) -> list[str]:
+    """Create a stopped instance and its snapshots from a backup tarball, remove the tarball, and return warnings.
 
     Raises:
         NodeError: The import failed. Messages match LXD's.
@@ -187,7 +189,7 @@ async def restore(
                 raise Invalid('Cannot create an instance from an ISO image. Use "lxc storage volume import"')
             uploaded = DiskSource(image=disk, disk_size=disk.size)
             await instances.create(str(uuid.uuid4()), _spec_for_disk(view, options), uploaded, operation, requestor)
-            return
+            return []
         inner = await _read_nested_subvolumes(tarball) if index.optimized else ()
         description, saved, snapshots = await _read_metadata(tarball)
         # A single volume is unpacked straight from the upload, unless its decompressed size must be counted first.
@@ -206,6 +208,9 @@ async def restore(
         if options.name and options.name != index.name:
             instance = instance_db.as_copy(replace(instance, name=options.name))
         instance = _with_overrides(view, instance, options)
+        warnings: list[str] = []
+        if options.is_member_fixed:
+            instance, warnings = instance_db.outside_moved_stack(view, instance, node.member)
         volume = description.volume_of()
         instance = replace(instance, volume=volume.user_keys, volume_description=volume.description)
         entries = (_with_volume(snapshot_from_backup(view, options.project, one), description) for one in snapshots)
@@ -219,6 +224,7 @@ async def restore(
             disk_size=await vm_archive.disk_size(path) if is_vm else 0,
         )
         await instances.create(str(uuid.uuid4()), instance, origin, operation, requestor)
+        return warnings
     finally:
         tarball.discard()
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 from urllib.parse import quote
+from uuid import uuid4
 
 import msgspec
 
@@ -22,9 +23,10 @@ from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.instance_type import CONTAINER, lxd_message
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.storage.keys import check_volume, default_size, known_volume_keys
+from lxdnode.node.auth import attachments
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, error_context, instance_busy
 from lxdnode.node.instances import failover_policy, name_reservations, snapshot_db
-from lxdnode.node.instances.addresses import ip_allocations, ports
+from lxdnode.node.instances.addresses import dns_names, ip_allocations, ports
 from lxdnode.node.instances.config import (
     applicability,
     cloud_init,
@@ -36,13 +38,13 @@ from lxdnode.node.instances.config import (
     volatile,
 )
 from lxdnode.node.members import db as member_db
-from lxdnode.node.networks import nic_acls, nic_aliases
+from lxdnode.node.networks import bindings, nic_acls, nic_aliases
 from lxdnode.node.profiles import bounds
 from lxdnode.node.projects import limits, trash
 from lxdnode.node.records import lifecycle_events, stacks
 from lxdnode.node.records.deletions import RecordedReason
 from lxdnode.node.records.failover import FAILOVERS, HANDOVERS, discard_copies
-from lxdnode.node.records.instance_keys import INSTANCE_KEYS
+from lxdnode.node.records.instance_keys import INSTANCE_KEYS, STACK
 from lxdnode.node.records.instances import (
     FAILURES,
     FROZEN,
@@ -73,6 +75,7 @@ from lxdnode.node.records.projects import (
     HELD_ALLOCATIONS,
     HeldAllocation,
     get_project,
+    project_flag,
     project_id,
     qualify,
     with_project,
@@ -125,6 +128,8 @@ class InstanceSpec:
         overlay_addresses: The IP addresses that its NICs on overlays get if they are free, by device.
         is_copy: It is a second instance beside its source. Only `as_copy` sets this.
         refreshed_from: See `Status`.
+        is_returning: It returns to its project from the trash or an off-site backup, so no client has chosen its UUID.
+        alias_sharers: The UUIDs of the instances with which it has shared DNS aliases, and may share them again.
     """
 
     name: str
@@ -148,6 +153,8 @@ class InstanceSpec:
     is_new: bool = True
     is_copy: bool = False
     refreshed_from: str = ""
+    is_returning: bool = False
+    alias_sharers: Collection[str] = ()
 
 
 def as_copy(
@@ -161,16 +168,53 @@ def as_copy(
     return replace(wanted, config=config, devices=devices, overlay_addresses={}, is_copy=True)
 
 
-def _beside_original(view: View, wanted: InstanceSpec) -> InstanceSpec:
-    """Turn a restored, imported or migrated instance into a copy if its original still exists, perhaps renamed.
+def _with_rightful_identity(tx: Tx, wanted: InstanceSpec) -> InstanceSpec:
+    """Return a specification without the parts of its source's identity that the new instance cannot have.
 
-    In another project, it cannot join the stack of the original, and it may have networks of its own. So there it
-    keeps the names and addresses that are free.
+    A restored, imported or migrated instance becomes a copy if its original still exists in the project, perhaps
+    renamed. In another project, it cannot join the stack of the original, and it may have networks of its own. So there
+    it keeps the names and addresses that are free.
+
+    Raises:
+        Forbidden: A restricted client has chosen the UUID of a new instance.
     """
-    originals = [] if wanted.is_new else identity.holders(view, wanted.config.get(volatile.UUID, ""))
-    if any(original.project == wanted.project for original in originals):
+    uuid = wanted.config.get(volatile.UUID, "")
+    if not uuid:
+        return wanted
+    if wanted.is_new:
+        attachments.check_chosen_uuid(tx)
+        return wanted
+    if identity.holder_in(tx.peek, wanted.project, uuid):
         return as_copy(wanted)
-    return replace(wanted, config=identity.without_generated(wanted.config)) if originals else wanted
+    if wanted.is_returning:
+        return wanted
+    config = identity.without_generated(wanted.config) if identity.holders(tx.peek, uuid) else dict(wanted.config)
+    config[volatile.UUID] = uuid if _may_bring_uuid(tx, wanted.project, uuid) else ""
+    return replace(wanted, config=config)
+
+
+def _may_bring_uuid(tx: Tx, project: str, uuid: str) -> bool:
+    return attachments.may_bring_uuid(tx, project, bindings.awaiting_projects(tx.peek, project, uuid))
+
+
+def outside_moved_stack(view: View, wanted: InstanceSpec, member: int) -> tuple[InstanceSpec, list[str]]:
+    """Take an instance whose data is on `member` out of its stack, if the stack is now on another member.
+
+    Returns:
+        The specification, and a warning that says how to rejoin the stack if the instance has been taken out.
+    """
+    stack = wanted.config.get(STACK, "")
+    home = stacks.member_of(view, wanted.project, stack) if stack else None
+    is_copy = identity.holder_in(view, wanted.project, wanted.config.get(volatile.UUID, "")) is not None
+    if home is None or home == member or is_copy:
+        return wanted, []
+    target = member_db.name_of(view, home)
+    flag = project_flag(wanted.project)
+    warning = (
+        f'The instance is restored outside the stack "{stack}", which is now on {target}. To rejoin it, run "lxd-node '
+        f'move {wanted.name} --target {target}{flag}" and "lxc config set {wanted.name} {STACK}={stack}{flag}"'
+    )
+    return replace(wanted, config={key: value for key, value in wanted.config.items() if key != STACK}), [warning]
 
 
 def url(project: str, name: str) -> str:
@@ -215,7 +259,7 @@ def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -
     architecture = wanted.architecture or host_architectures()[0]
     if architecture not in host_architectures():
         raise NodeError("Requested architecture isn't supported by this host")
-    wanted = _beside_original(tx.peek, wanted)
+    wanted = _with_rightful_identity(tx, wanted)
     own, volatile_keys = volatile.split(without_empty(wanted.config))
     local = {name: without_empty(entry) for name, entry in wanted.devices.items()}
     if wanted.is_new:
@@ -269,7 +313,7 @@ def reserve(tx: Tx, id: str, wanted: InstanceSpec, host: Host, operation: str) -
     if wanted.is_restored:
         tx.restored.add(id)
     if wanted.is_restored or not (wanted.is_new or wanted.is_copy):
-        tx.recalled.add(id)
+        tx.recalled[id] = wanted.alias_sharers
     if wanted.overlay_addresses:
         ports.prefer(tx, id, wanted.overlay_addresses)
     if wanted.is_new:  # A backup or a replica must be restorable anywhere.
@@ -336,13 +380,17 @@ def update(
     check_created(old.record)
     profile_records = validation.find_profiles_for_update(tx, old.project, profiles)
     is_foreign = identity.is_foreign(tx.peek, old, config, is_restored=is_restored)
+    chosen = identity.chosen_for_copy(tx.peek, config) if is_foreign and not is_restored else {}
     if is_foreign:
         bridged = [] if is_restored else identity.bridged_nics(tx, old.project, devices)
         config, devices = identity.keep_present(old, config, devices, bridged)
     if is_foreign or is_restored:
         config, devices = protection.keep_present(tx, old, config, devices, [profile for _, profile in profile_records])
+        config |= chosen
     validation.check_inherited_root_disk(old.record.devices, devices, [profile for _, profile in profile_records])
     own, volatile_keys = volatile.split(without_empty(config))
+    if volatile_keys.get(volatile.UUID) not in (None, old.local.get(volatile.UUID)):
+        attachments.check_chosen_uuid(tx)
     local = {name: without_empty(entry) for name, entry in devices.items()}
     # What a snapshot has stored must stay restorable, so only its profiles count then.
     added = validation.EMPTY_LOCAL_CONFIG if is_restored else (own | volatile_keys, local)
@@ -362,7 +410,7 @@ def update(
     if is_foreign:
         volatile_keys = identity.with_inactive_aliases(volatile_keys, local, expanded_devices, old.devices)
     if is_restored:
-        tx.recalled.add(id)
+        tx.recalled[id] = ()
         volatile_keys = volatile.with_own_macs(tx.peek, old.project, old.status.volatile, volatile_keys)
     else:
         validation.check_volatile(volatile_keys, old.status.volatile)
@@ -559,6 +607,9 @@ def rename(tx: Tx, id: str, new: str, project: str = "", reconfigure: Reconfigur
     else:
         keep_last_name(tx, project_id(tx.peek, instance.project) or "", id, instance.name)
         _change_project(tx, expand(tx, id), renamed, reconfigure)
+        uuid = expand(tx, id).local.get(volatile.UUID, "")
+        if identity.holder_in(tx.peek, project, uuid) or not _may_bring_uuid(tx, project, uuid):
+            _update_volatile(tx, id, {volatile.UUID: str(uuid4())})
     if "volatile.apply_template" not in (tx.get(STATUS, id) or Status()).volatile:
         _update_volatile(tx, id, {"volatile.apply_template": "rename"})
     cloud_init.renew(tx, [id])
@@ -625,6 +676,7 @@ def _trash_contents(view: View, id: str) -> Contents:
         profiles=instance.profiles,
         volumes={disk.device: disk.volume for disk in disks.of_instance(view, instance) if disk.volume},
         overlay_addresses={device: port.addresses for device, port in ports_of(view, id).items()},
+        alias_sharers=dns_names.sharers(view, id),
     )
 
 

@@ -118,11 +118,11 @@ def follow(tx: Tx, id: str) -> None:
 
     A new instance takes the place of a missing instance of the same project if it has the same `volatile.uuid`. That is
     the case when the missing instance has been restored, and never for a copy or for a mere namesake.
+    `attachments.may_bring_uuid` decides who else can create such an instance.
     """
     instance = tx.get(INSTANCES, id)
     if instance and not instance.is_temporary and tx.peek.get(INSTANCES, id) is None:
         arrival = Binding(instance=id, project=instance.project, uuid=_uuid(tx, id))
-        _release_from_copy(tx, arrival)
         for network, record in bound_forwards(tx, _identity(arrival)):
             bindings = {
                 key: arrival if _identity(binding) == _identity(arrival) else binding
@@ -140,14 +140,10 @@ def follow(tx: Tx, id: str) -> None:
             store(tx, destination, current)
 
 
-def _release_from_copy(tx: Tx, arrival: Binding) -> None:
-    """Keep forwards from a copy that has the ID of their missing instance, as a copy from the trash does."""
-    for network, record in bound_forwards(tx, arrival.instance):
-        bindings = dict(record.bindings)
-        for key, binding in record.bindings.items():
-            if binding.instance == arrival.instance and binding.uuid != arrival.uuid:
-                bindings[key] = replace(binding, instance="")
-        store(tx, network, replace(record, bindings=bindings))
+def awaiting_projects(view: View, project: str, uuid: str) -> set[str]:
+    """Return the projects of the networks whose forwards `follow` would bind to a new instance with a UUID."""
+    forwards = bound_forwards(view, _identity(Binding(project=project, uuid=uuid)))
+    return {overlay.project for network, _record in forwards if (overlay := view.get(NETWORKS, network))}
 
 
 def _refreshed(tx: Tx, network: str, record: Forward) -> Forward:

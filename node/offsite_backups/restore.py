@@ -43,7 +43,7 @@ from lxdnode.node.instance_manager import InstanceManager
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import groups
 from lxdnode.node.instances.addresses import ports
-from lxdnode.node.instances.config import volatile
+from lxdnode.node.instances.config import identity, volatile
 from lxdnode.node.instances.db import InstanceSpec
 from lxdnode.node.instances.lifecycle.autostart import shutdown_timeout
 from lxdnode.node.instances.volumes.source import FilesSource
@@ -301,6 +301,7 @@ class Restores:
                 if one.is_replaced:
                     instance_db.update(tx, one.id, host, **_change(_settings(one.spec), expand(tx, one.id)))
                 else:
+                    _check_no_original(tx.peek, one.spec)
                     instance_db.reserve(tx, one.id, one.spec, host, "")
 
         if plan.networks.renumbered:  # The instances still have their present configuration at that step.
@@ -694,6 +695,15 @@ def _set_marks(tx: Tx, marks: Mapping[str, str]) -> None:
 def _unprotect(tx: Tx, id: str) -> None:
     record = expand(tx, id).record
     tx.put(INSTANCES, id, msgspec.structs.replace(record, config=record.config | {_PROTECTION: "false"}))
+
+
+def _check_no_original(view: View, spec: InstanceSpec) -> None:
+    """Raise Invalid if an instance that is planned with its identity would be created as a copy."""
+    if spec.is_returning and (holder := identity.holder_in(view, spec.project, spec.config.get(volatile.UUID, ""))):
+        raise Invalid(
+            f'Cannot restore "{spec.name}" with its addresses: the saved instance still exists as '
+            f'"{expand(view, holder).name}". Use --replace to overwrite it, or --name for a copy'
+        )
 
 
 def _settings(spec: InstanceSpec) -> dict[str, Any]:

@@ -13,6 +13,7 @@ import msgspec
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.devices.disk import renamed_source
+from lxdnode.drivers.network import dns_aliases
 from lxdnode.drivers.storage import keys
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NotFound, PreconditionFailed
 from lxdnode.node.exports import importer
@@ -376,6 +377,10 @@ class Planner:
         """The name of each instance to restore, by its saved ID. Likewise `_present`, for those that exist."""
         if manifest.instance and options.name:
             self._names[manifest.instance.id] = options.name
+        self._saved = manifest.instances
+        """All instances of the backup, including those that are not restored."""
+        if not options.is_copy:
+            self._follow_renames()
         ids = {saved: view.find(INSTANCES.kind, name, options.project) for saved, name in self._names.items()}
         self._present = {saved: expand(view, id) for saved, id in ids.items() if id}
         self._copies_stack = bool(options.stack) and options.is_copy
@@ -386,6 +391,21 @@ class Planner:
             self._networks = {
                 saved.name: stack_copy.network_for(saved, stack, options.stack) for saved in manifest.networks
             }
+
+    def _follow_renames(self) -> None:
+        """Find the saved instances by UUID. The catalogue misses a rename once a restore has given them new IDs."""
+        for saved in (instance for instance in self._saved if instance.id in self._names):
+            holder = identity.holder_in(self._view, self._options.project, saved.own.config.get(UUID, ""))
+            if holder is None or (name := expand(self._view, holder).name) == self._names[saved.id]:
+                continue
+            if saved is not self._manifest.instance:
+                self._names[saved.id] = name
+            elif self._options.is_named and not self._options.stack:
+                self._options = replace(self._options, is_copy=True, keep_addresses=False)
+                return
+            else:
+                self._names[saved.id] = name
+                self._options = replace(self._options, name=name)
 
     def plan(self) -> Plan:
         """Return the plan for instances with their volumes, or for volumes alone."""
@@ -623,7 +643,8 @@ class Planner:
         spec = importer.spec_from_backup(options.project, saved.own.name, saved.own, "")
         spec = replace(spec, type=saved.type, volume=saved.volume, volume_description=saved.volume_description)
         spec = _without_missing_profiles(view, spec, saved)
-        spec = replace(spec, name=self._names[saved.id])
+        spec = replace(spec, name=self._names[saved.id], is_returning=not options.is_copy)
+        spec = replace(spec, alias_sharers=_alias_sharers(saved, self._saved))
         replaced = self._present.get(saved.id)
         if replaced and not is_same_instance(replaced, saved) and options.is_copy:
             config, own_devices = identity.keep_present(replaced, spec.config, spec.devices)
@@ -644,6 +665,16 @@ class Planner:
                 if present.get(name) != (volume.pool, volume.record.name):
                     devices[name] = disk | {"pool": volume.pool, "source": renamed_source(disk, volume.record.name)}
         return replace(spec, devices=devices)
+
+
+def _alias_sharers(saved: SavedInstance, instances: Iterable[SavedInstance]) -> list[str]:
+    """Return the UUIDs of the instances of a backup that have a DNS alias in common with `saved`."""
+
+    def aliases(instance: SavedInstance) -> set[str]:
+        return {alias for nic in instance.expanded_devices.values() for alias in dns_aliases.of_nic(nic)}
+
+    own = aliases(saved)
+    return [other.own.config[UUID] for other in instances if UUID in other.own.config and own & aliases(other)]
 
 
 def _start_order(saved: SavedInstance) -> tuple[int, str]:

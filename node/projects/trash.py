@@ -9,7 +9,7 @@ also completes a move to the trash, and rolls back a restore (node/DESIGN.md, "T
 import math
 import secrets
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -25,7 +25,7 @@ from lxdnode.node.projects import limits, record_budget
 from lxdnode.node.projects.restrictions import is_restricted
 from lxdnode.node.records import lifecycle_events
 from lxdnode.node.records.deletions import Expired, RecordedReason, Requested
-from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, Instance, InstanceIndex
+from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, Instance, InstanceIndex, Snapshot
 from lxdnode.node.records.projects import (
     PROJECTS,
     find_project,
@@ -229,6 +229,42 @@ def begin_restore(tx: Tx, project: str, id: str, member: int) -> tuple[Entry, Co
     return entry, contents
 
 
+def change_id(
+    project: str, id: str, new: str, batches: Sequence[Mapping[str, Snapshot]]
+) -> Iterator[Callable[[Tx], None]]:
+    """Yield transaction functions that give the entry of an instance the ID `new`. They fail like `get`.
+
+    The snapshot records are copied first and deleted last, so that the entry is complete after each transaction.
+
+    Args:
+        batches: Those records by ID, in at least one batch. Each batch must fit into a transaction.
+    """
+    *earlier, last = batches
+
+    def copy(tx: Tx, batch: Mapping[str, Snapshot]) -> None:
+        tx.is_mandatory = True  # The records were admitted before.
+        tx.restored.add(new)  # They may be written before their instance.
+        get(tx, project, id)
+        for key, snapshot in batch.items():
+            tx.put(SNAPSHOTS, key, snapshot, new)
+
+    def drop(tx: Tx, batch: Iterable[str]) -> None:
+        for key in batch:
+            tx.delete(SNAPSHOTS, key, id)
+
+    def switch(tx: Tx) -> None:
+        copy(tx, last)
+        entry, contents = get(tx, project, id)
+        drop(tx, last)
+        _delete_entry(tx, id, entry)
+        insert(tx, new, entry)
+        tx.put(CONTENTS, new, contents)
+
+    yield from (partial(copy, batch=batch) for batch in earlier)
+    yield switch
+    yield from (partial(drop, batch=batch) for batch in earlier)
+
+
 def finish_restore(tx: Tx, id: str, name: str) -> None:
     """Delete the entry of an object that is marked as created under `name` in the same transaction."""
     entry = tx.get(TRASH, id)
@@ -275,6 +311,10 @@ def delete_records(tx: Tx, id: str) -> None:
         return
     if not entry.in_transit:
         _delete_snapshots(tx, id, list(tx.raw_records(snapshot_table(entry).name, id)))
+    _delete_entry(tx, id, entry)
+
+
+def _delete_entry(tx: Tx, id: str, entry: Entry) -> None:
     tx.release_name(_STORED_NAME, entry.stored_as)
     tx.remove_reference(TRASH.reference(entry.project), id)
     tx.delete(CONTENTS, id)

@@ -115,9 +115,14 @@ class PortIndex(Record, frozen=True):
 
 
 class AliasOwners(Record, frozen=True):
-    """Database record of the IDs of the instances that own a DNS alias, grouped by network ID and keyed by the name."""
+    """Database record of the IDs of the instances that own a DNS alias, grouped by network ID and keyed by the name.
+
+    Attributes:
+        deleted: The UUIDs of the last owners that were deleted while others kept the alias.
+    """
 
     instances: list[str] = []
+    deleted: list[str] = []
 
 
 class PortCursor(Record, frozen=True):

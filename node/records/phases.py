@@ -162,7 +162,7 @@ def _check_snapshot(
     if old == new:
         return
     if parent.old is None and parent.new is None:  # The snapshots of a trash entry have no owner.
-        if new and (old is None or old.phase != new.phase):
+        if new and (old is None or old.phase != new.phase) and parent.id not in tx.restored:
             raise NotFound("The instance or volume of the snapshot has been deleted")
         return
     _conflict_with_change_of(tx, parent)

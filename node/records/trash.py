@@ -50,6 +50,7 @@ class Contents(Record, frozen=True):
         profiles: The names of the instance's profiles, in the order of their IDs in its record.
         volumes: The IDs of the instance's attached custom volumes, by device.
         overlay_addresses: The IP addresses of the instance's NICs on overlays, by device.
+        alias_sharers: The UUIDs of the instances with which the instance has shared DNS aliases.
     """
 
     instance: Instance | None = None
@@ -57,6 +58,7 @@ class Contents(Record, frozen=True):
     profiles: list[str] = []
     volumes: dict[str, str] = {}
     overlay_addresses: dict[str, list[str]] = {}
+    alias_sharers: list[str] = []
     volume: Volume | None = None
 
 

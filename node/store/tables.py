@@ -313,8 +313,11 @@ class Tx(View):
         """The MAC addresses that this transaction has chosen at random. They need no search for conflicts."""
         self.restored: set[str] = set()
         """The IDs of the instances that this transaction creates from backups, perhaps on the only member left."""
-        self.recalled: set[str] = set()
-        """The IDs of the instances that get settings from a snapshot, a backup or another server, not from a client."""
+        self.recalled: dict[str, Collection[str]] = {}
+        """The IDs of the instances that get settings from a snapshot, a backup or another server, not from a client.
+
+        Each has the UUIDs of the instances with which it has shared DNS aliases before.
+        """
         self.follow_ups: dict[str, Callable[[Tx], object]] = {}
         """Pure transaction functions, by description, to run if the client's whole request succeeds."""
         self._expects: dict[tuple[str, ...], Expect | ExpectGroup] = {}

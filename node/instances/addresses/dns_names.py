@@ -15,6 +15,7 @@ from lxdnode.drivers.network import dns_aliases
 from lxdnode.drivers.network.dnsmasq import dns_label
 from lxdnode.node.auth import attachments
 from lxdnode.node.errors import AlreadyExists
+from lxdnode.node.instances.config.volatile import UUID
 from lxdnode.node.networks import nic_aliases
 from lxdnode.node.records import stacks
 from lxdnode.node.records.instance_keys import INACTIVE_ALIASES
@@ -36,6 +37,8 @@ from lxdnode.node.records.networks import (
     find_nic_network_id,
 )
 from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Tx, View, names_group
+
+_DELETED_KEPT = 100
 
 
 class _Wanted(NamedTuple):
@@ -81,6 +84,20 @@ def describe_owner(view: View, id: str, name: AliasName) -> str:
     if instance is None or other is None:
         return ""
     return f'instance "{other.name}"' if other.project == instance.project else "an instance in another project"
+
+
+def sharers(view: View, id: str) -> list[str]:
+    """Return the UUIDs of the instances that share an alias with an instance, or did so until they were deleted."""
+    uuids = set[str]()
+    for name in (view.get(INSTANCE_ALIASES, id) or InstanceAliases()).active:
+        owners = view.get(ALIAS_OWNERS, name.name, name.network) or AliasOwners()
+        uuids.update(owners.deleted, (_uuid(view, owner) for owner in owners.instances if owner != id))
+    return sorted(uuids)
+
+
+def _uuid(view: View, id: str) -> str:
+    status = _unguarded(view).get(STATUS, id)
+    return status.volatile.get(UUID, "") if status else ""
 
 
 def _changes_names(tx: Tx, table: str, id: str) -> bool:
@@ -159,9 +176,9 @@ def _may_own(tx: Tx, id: str, name: AliasName, old: InstanceAliases, *, is_reque
     owners = _other_owners(tx, id, name)
     if not namesakes and not owners:
         return True
-    # The alias in a snapshot may have passed to another instance of the stack since. Nobody has asked to share it.
-    is_reverted = is_gained and id in tx.recalled and tx.peek.get(INSTANCES, id) is not None
-    if name in old.inactive or is_reverted:
+    # The alias in a snapshot or a backup may have passed to another instance of the stack. Nobody asks to share it.
+    is_unasked = is_gained and id in tx.recalled and not any(_uuid(tx, owner) in tx.recalled[id] for owner in owners)
+    if name in old.inactive or is_unasked:
         return False
     if not namesakes and all(_share_stack(instance, tx.get(INSTANCES, owner)) for owner in owners):
         if is_gained and is_requested:
@@ -196,10 +213,12 @@ def _other_owners(view: View, id: str, name: AliasName) -> list[str]:
 
 
 def _set_owner(tx: Tx, id: str, name: AliasName, *, is_owner: bool) -> None:
-    old = (tx.get(ALIAS_OWNERS, name.name, name.network) or AliasOwners()).instances
+    record = tx.get(ALIAS_OWNERS, name.name, name.network) or AliasOwners()
+    old = record.instances
     new = sorted({*old, id} if is_owner else {*old} - {id})
     if new and new != old:
-        tx.put(ALIAS_OWNERS, name.name, AliasOwners(instances=new), name.network)
+        deleted = record.deleted if tx.get(INSTANCES, id) else [*record.deleted, _uuid(tx.peek, id)]
+        tx.put(ALIAS_OWNERS, name.name, AliasOwners(instances=new, deleted=deleted[-_DELETED_KEPT:]), name.network)
     elif new != old:
         tx.delete(ALIAS_OWNERS, name.name, name.network)
 

@@ -129,10 +129,15 @@ def with_inactive_aliases(volatile: Mapping[str, str], local: _Devices, expanded
     return {**volatile, **without_empty({INACTIVE_ALIASES: ",".join(sorted(inactive))})}
 
 
-def holders(view: View, uuid: str) -> list[Instance]:
-    """Return the instances that have a `volatile.uuid`, except for those that are being deleted."""
-    records = (view.get(INSTANCES, id) for id in _by_uuid.get(view, uuid)) if uuid else ()
-    return [record for record in records if record and record.phase != "deleting"]
+def holders(view: View, uuid: str) -> dict[str, Instance]:
+    """Return the instances of all projects that have a `volatile.uuid` by ID, except those that are being deleted."""
+    records = {id: view.get(INSTANCES, id) for id in _by_uuid.get(view, uuid)} if uuid else {}
+    return {id: record for id, record in records.items() if record and record.phase != "deleting"}
+
+
+def holder_in(view: View, project: str, uuid: str) -> str | None:
+    """Return the ID of the instance of a project that has a `volatile.uuid`. It is unique only within a project."""
+    return min((id for id, record in holders(view, uuid).items() if record.project == project), default=None)
 
 
 def is_foreign(view: View, present: Expanded, config: Mapping[str, str], *, is_restored: bool) -> bool:
@@ -144,6 +149,21 @@ def is_foreign(view: View, present: Expanded, config: Mapping[str, str], *, is_r
     if given in ("", present.local.get(UUID)):
         return False
     return is_restored or given == present.status.refreshed_from or bool(holders(view, given))
+
+
+def chosen_for_copy(view: View, config: Mapping[str, str]) -> Config:
+    """Return the keys in the final update of a refresh that the client has set, as a comparison with the source shows.
+
+    The result is empty if the source is on another server. It has no `TRAITS`, because the source may have given one
+    up during the refresh.
+    """
+    sources = holders(view, config.get(UUID, "")).values()
+    return {
+        key: value
+        for key, value in config.items()
+        if sources and all(source.config.get(key) != value for source in sources)
+        if not key.startswith(PREFIX) and not _is_trait(key)
+    }
 
 
 def _is_trait(key: str) -> bool:

@@ -249,6 +249,17 @@ def _without_identity(
     return replace(copy, refreshed_from=source_uuid if request.source.refresh else "")
 
 
+def left_out(request: CreateRequest, wanted: db.InstanceSpec) -> list[str]:
+    """Return the settings of a request that a copy does not get, as `KEY` or `DEVICE.KEY`, without volatile keys.
+
+    A copy from another server cannot tell the values that its client has chosen from those of its source.
+    """
+    keys = volatile.split(request.config)[0].keys() - wanted.config.keys()
+    for name, device in request.devices.items():
+        keys |= {f"{name}.{key}" for key in device.keys() - wanted.devices.get(name, {}).keys()}
+    return sorted(keys)
+
+
 async def create(
     node: Node,
     instances: Lifecycle,

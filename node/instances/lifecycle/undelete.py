@@ -1,7 +1,8 @@
 """Restore instances and custom volumes from the trash. `projects/trash.py` says why that survives a crash."""
 
+import uuid
 from collections.abc import Callable, Collection, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 import msgspec
@@ -10,6 +11,7 @@ from lxdnode.drivers.devices.disk import renamed_source, volume_name
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NotFound
 from lxdnode.node.instances import db, snapshot_db
+from lxdnode.node.instances.addresses import dns_names
 from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.config import identity, validation
 from lxdnode.node.instances.config.volatile import UUID
@@ -19,12 +21,15 @@ from lxdnode.node.machinery.locks import Action
 from lxdnode.node.members.db import name_of
 from lxdnode.node.projects import restrictions, trash
 from lxdnode.node.records.instances import (
+    INSTANCE_ALIASES,
     KIND,
     READY_KEY,
     SNAPSHOTS,
     STATUS,
     Devices,
     Expanded,
+    InstanceAliases,
+    Snapshot,
     Status,
     apply_profiles,
     expand,
@@ -69,11 +74,13 @@ class Result:
         name: The name of the restored object.
         volumes: The names of the attached volumes that are restored with an instance, by ID.
         warnings: What the user should know before starting an instance.
+        is_copy: The instance does not get its identity back.
     """
 
     name: str
     volumes: dict[str, str] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
+    is_copy: bool = False
 
 
 class Undelete:
@@ -102,8 +109,18 @@ class Undelete:
             return result
         for id in result.volumes:
             await restore_volume(effective_project(view, request.project, VOLUMES_FEATURE), id, "", request.requestor)
+        if result.is_copy:
+            request = await self._with_new_id(request)
         await self._restore_instance(request, operation)
         return result
+
+    async def _with_new_id(self, request: Request) -> Request:
+        """Give an entry a new ID, so that a copy gets neither the off-site backups nor the forwards of its original."""
+        store = self._node.store
+        new = str(uuid.uuid4())
+        for step in trash.change_id(request.project, request.id, new, _snapshot_batches(store.view(), request.id)):
+            await store.transact(step, requestor=request.requestor, request="restore a copy from the trash", pure=True)
+        return replace(request, id=new)
 
     def _plan(self, tx: Tx, request: Request) -> Result:
         """Write all pending records of a restore."""
@@ -112,8 +129,11 @@ class Undelete:
         try:
             if entry.type == "instance":
                 self._plan_volumes(tx, request, contents, result)
-                self._reserve(tx, request, "")
-                result.warnings += _identity_warnings(expand(tx, request.id), contents)
+                result.warnings += self._reserve(tx, request, "")[1]
+                instance = expand(tx, request.id)
+                result.is_copy = (contents.status or Status()).volatile.get(UUID) != instance.local.get(UUID)
+                result.warnings += _identity_warnings(instance, contents) if result.is_copy else ()
+                result.warnings += _alias_warnings(tx, request.id)
                 result.warnings += _volume_warnings(tx, request, contents, result)
                 result.warnings += validation.missing_networks(tx, request.project, expand(tx, request.id).devices)
             elif request.without_config or request.without_devices or request.without_profiles:
@@ -146,8 +166,8 @@ class Undelete:
                 self._storage.volumes.reserve_from_trash(tx, project, id, "")
                 result.volumes[id] = entry.name
 
-    def _reserve(self, tx: Tx, request: Request, operation: str) -> Entry:
-        """Write the pending record of an instance, with all the checks of a new one."""
+    def _reserve(self, tx: Tx, request: Request, operation: str) -> tuple[Entry, list[str]]:
+        """Write the pending record of an instance, with all the checks of a new one. Return its entry and warnings."""
         project, id = request.project, request.id
         entry, contents = trash.begin_restore(tx, project, id, self._node.member)
         saved, status = contents.instance, contents.status or Status()
@@ -185,8 +205,13 @@ class Undelete:
             is_restored=True,
             is_new=False,
             overlay_addresses=contents.overlay_addresses,
+            is_returning=True,
+            alias_sharers=contents.alias_sharers,
         )
-        db.reserve(tx, id, spec if name == saved.name else db.as_copy(spec), self._lifecycle.host, operation)
+        if name != saved.name or identity.holder_in(tx.peek, project, config.get(UUID, "")):
+            spec = db.as_copy(spec)
+        spec, warnings = db.outside_moved_stack(tx, spec, self._node.member)
+        db.reserve(tx, id, spec, self._lifecycle.host, operation)
         for disk in _without_their_volumes(tx, id, contents):
             if disk.volume and disk.device in devices:
                 raise Invalid(
@@ -196,7 +221,7 @@ class Undelete:
                 )
         kept = {"last_used_at": status.last_used_at, "stateful": status.stateful}
         tx.put(STATUS, id, msgspec.structs.replace(expand(tx, id).status, **kept))
-        return entry
+        return entry, warnings
 
     async def _restore_instance(self, request: Request, operation: str) -> None:
         node, id = self._node, request.id
@@ -206,7 +231,7 @@ class Undelete:
             await self._storage.volumes.trash.check_exists(id, entry)
             description = f"restore instance {entry.name} from the trash"
             commit = partial(node.store.transact, requestor=request.requestor, request=description, pure=True)
-            entry = await commit(partial(self._reserve, request=request, operation=operation), waits=True)
+            entry, _warnings = await commit(partial(self._reserve, request=request, operation=operation), waits=True)
             instance = expand(node.store.view(), id)
             pool, name = instance.record.pool, instance.qualified_name
 
@@ -222,20 +247,33 @@ class Undelete:
                 await self._storage.volumes.trash.move_out(id, entry, name)
                 self._storage.link_all(pool, name)
                 await root_volumes.resize(id)  # Its profiles may give it another size now.
-                ids = {snapshot.name: key for key, snapshot in node.store.view().all(SNAPSHOTS, id)}
-                for batch in snapshot_db.batches_to_add(one for _key, one in node.store.view().all(SNAPSHOTS, id)):
-                    if batch:
-                        await commit(partial(_register_snapshots, id=id, keys=[ids[one.name] for one in batch]))
+                for batch in filter(None, _snapshot_batches(node.store.view(), id)):
+                    await commit(partial(_register_snapshots, id=id, keys=list(batch)))
                 await commit(confirm, undo=undo)
         await node.watermark.advance()
 
 
 def _identity_warnings(instance: Expanded, contents: Contents) -> Iterator[str]:
-    """Say so if a pending instance comes back as a copy, and loses settings that its user had made."""
+    """Say so if a pending copy loses settings that the user of its original had made."""
     saved = contents.instance
-    is_copy = contents.status and contents.status.volatile.get(UUID) != instance.local.get(UUID)
-    if saved and is_copy and (lost := identity.lost_traits(saved, instance.record)):
+    if saved and (lost := identity.lost_traits(saved, instance.record)):
         yield f"The instance is restored as a copy, which does not get back its {', '.join(lost)}"
+
+
+def _alias_warnings(tx: Tx, id: str) -> Iterator[str]:
+    """Name the aliases that a pending instance does not get back. This claims the others, so it is for dry runs."""
+    dns_names.update_affected(tx, ())
+    for alias in (tx.get(INSTANCE_ALIASES, id) or InstanceAliases()).inactive:
+        owner = dns_names.describe_owner(tx.preview(), id, alias)
+        yield f'The DNS alias "{alias.name}" is inactive, because the name now belongs to {owner}'
+
+
+def _snapshot_batches(view: View, id: str) -> list[dict[str, Snapshot]]:
+    """Return an instance's snapshot records by ID, in one or more batches that each fit into a transaction."""
+    snapshots = dict(view.all(SNAPSHOTS, id))
+    keys = {snapshot.name: key for key, snapshot in snapshots.items()}
+    batches = snapshot_db.batches_to_add(snapshots.values())
+    return [{keys[snapshot.name]: snapshot for snapshot in batch} for batch in batches]
 
 
 def _without_their_volumes(tx: Tx, id: str, contents: Contents) -> list[disks.Disk]:

@@ -13,7 +13,7 @@ from tests.harness.crash.paused_steps import at
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.manual import follow_page
 from tests.harness.metrics import scrape
-from tests.harness.offsite import TARGETS, add_target, status_of
+from tests.harness.offsite import TARGETS, add_target, backup, status_of
 from tests.harness.programs import faults, patched_daemon
 from tests.harness.projects import SHARED_IMAGES, create, delete_containers, lxc, read_note, write_note
 from tests.harness.restricted import Client
@@ -165,6 +165,29 @@ def test_restored_instance_never_gets_another_volume_unnoticed(api: Daemon) -> N
     assert '"c" attached is now named "old". A profile now attaches another volume' in output
     api.patch("/1.0/instances/web", {"profiles": ["default"]})
     api.delete("/1.0/profiles/data")
+
+
+def test_copy_leaves_the_offsite_backups_to_its_original(api: Daemon, tmp_path: Path) -> None:
+    add_target(api, "vault", tmp_path / "vault")
+    create(api, "default", "sql", target="m1", config={"stack.name": "shop"})
+    api.lxc("snapshot", "sql", "old")
+    backup(api, "run", "shop")
+    api.lxc("delete", "sql")
+    trash(api, "restore sql look")
+    assert (names(api), api.get("/1.0/instances/look/snapshots")) == ([], ["/1.0/instances/look/snapshots/old"])
+    backup(api, "restore", "shop", "--replace", "--yes")
+    assert [api.get(f"/1.0/instances/{name}").get("stack") or "" for name in ("sql", "look")] == ["shop", ""]
+    api.delete(f"{TARGETS}/vault")
+
+
+def test_service_returns_outside_a_stack_that_has_moved(api: Daemon) -> None:
+    for name in ("db", "web"):
+        create(api, "default", name, target="m1", config={"stack.name": "shop"})
+    api.lxc("delete", "db")
+    api.command("move", "shop", "--target", "m2")
+    assert '"lxd-node move db --target m2" and "lxc config set db stack.name=shop"' in trash(api, "restore db")
+    api.command("move", "db", "--target", "m2")
+    api.lxc("config", "set", "db", "stack.name=shop")
 
 
 def test_entries_expire_and_a_project_can_opt_out(api: Daemon) -> None:

@@ -90,6 +90,23 @@ def test_copy_gets_what_the_client_chooses_for_it(db: Database) -> None:
     assert expand(db.view, "b").devices["eth0"] == nic({"dns.aliases": "db2"})["eth0"]
 
 
+def test_refresh_takes_the_schedule_that_the_client_chooses_but_not_that_of_the_source(db: Database) -> None:
+    request(db, "b", {"type": "copy", "source": "a"})
+    db.update("a", config=SERVICE | {"backups.schedule": "@daily"})
+    original = expand(db.view, "a").local
+    db.update("b", config=original)
+    assert "backups.schedule" not in expand(db.view, "b").config
+    db.update("b", config=original | {"backups.schedule": "@weekly"})
+    assert expand(db.view, "b").record.config == {"backups.schedule": "@weekly"}
+
+
+def test_copy_from_another_server_names_what_it_leaves_out(db: Database) -> None:
+    fields = {"config": {"stack.name": "other", "user.note": "kept"}, "devices": nic({"dns.aliases": "fresh"})}
+    body = msgspec.convert({"name": "b", "source": {"type": "migration", "mode": "pull"}, **fields}, InstancesPost)
+    wanted, _origin = creation.resolve_request(db.view, cast(Node, _Node()), "default", body)
+    assert creation.left_out(body, wanted) == ["eth0.dns.aliases", "stack.name"]
+
+
 def test_copy_on_a_bridge_keeps_its_static_address(db: Database) -> None:
     devices = nic({"network": "lxdbr0", "ipv4.address": "10.1.0.7"})
     db.create("bridged", devices=devices)

@@ -213,6 +213,11 @@ def trash_restore(model: Model, one: Item, name: str) -> Operation:
         if is_whole:
             bring_back(model, _entry(model, one), name)
 
+    def with_new_id(model: Model, volumes: Sequence[Item]) -> None:
+        """An entry gets a new ID before it is restored as a copy, and keeps that ID if the restore fails."""
+        effect(model, volumes, is_whole=False)
+        _entry(model, one).entry = ""
+
     def run(member: Daemon) -> Any:
         path = f"/1.0/trash/{one.entry}?project={one.project}"
         try:
@@ -230,7 +235,8 @@ def trash_restore(model: Model, one: Item, name: str) -> Operation:
         f"undelete {one.label} as {name}",
         run,
         [partial(effect, volumes=chosen, is_whole=True) for chosen in choices],
-        failed=[partial(effect, volumes=chosen, is_whole=False) for chosen in choices if chosen],
+        failed=[partial(effect, volumes=chosen, is_whole=False) for chosen in choices if chosen]
+        + [partial(with_new_id, volumes=chosen) for chosen in choices if one.kind == "instance" and name != one.name],
         members=[one.member],
     )
     return operation
