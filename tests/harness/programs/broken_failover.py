@@ -1,15 +1,18 @@
-"""Patches that each break one promise of the failover, to show that the rules of the simulation notice."""
+"""Patches that each break one promise of the failover or of copies, to show that the rules of the simulation notice."""
 
 import subprocess
 import sys
 from collections.abc import Callable
 
 from lxdnode.drivers.fence import process
+from lxdnode.drivers.network import dns_aliases
 from lxdnode.node.errors import NodeError
 from lxdnode.node.failover import full_pools, takeover_db
 from lxdnode.node.failover.diverged import DivergedData
 from lxdnode.node.failover.replication import ReplicaRequest
 from lxdnode.node.failover.standby import Standby
+from lxdnode.node.instances import stack_rules
+from lxdnode.node.instances.config import identity
 from lxdnode.node.records.failover import FAILOVERS, Replica
 from tests.harness.chaos.simulation.__main__ import main
 from tests.harness.chaos.simulation.fakes.patches import returning, returning_soon
@@ -49,12 +52,23 @@ def _ignore_free_space() -> None:
     full_pools.pool_without_room = returning("")
 
 
+def _let_copies_keep_aliases() -> None:
+    identity._NIC_KEYS.remove(dns_aliases.KEY)
+
+
+def _let_stacks_split() -> None:
+    stack_rules._take_protection = returning(None)
+    stack_rules._check_protection = returning(None)
+
+
 PATCHES: dict[str, Callable[[], None]] = {
     "runs twice": _never_fence,
     "deleted the last copy": _delete_diverged_data,
     "stays in a passing phase": _never_finish_a_takeover,
     "does not settle": _refuse_replicas_after_a_failover,
     "ignores a full pool": _ignore_free_space,
+    "a stack is split": _let_stacks_split,
+    "a name leads to another instance": _let_copies_keep_aliases,
     "missing fake": _start_a_process,
 }
 """Each patch, by the kind of the fault that it must cause."""

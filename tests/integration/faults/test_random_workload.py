@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 TIMED = (
     *("outage", "evacuate", "fail_over", "force_failover", "replace_member", "replicate"),
-    *("schedule_snapshots", "schedule_backups"),
+    *("schedule_snapshots", "schedule_backups", "launch_in_stack"),
 )
 """The kinds of operations whose outcome depends on the timing, or on a member that the daemons choose."""
 SEQUENTIAL = Options(operations=90, pairs=0, kills=0, skip=TIMED)

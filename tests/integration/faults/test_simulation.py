@@ -16,6 +16,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 SCENARIOS = Path(__file__).with_name("scenarios")
 FAILOVER = SCENARIOS / "hung-daemon-fails-over.yaml"
+SHOWN_BY = {
+    "ignores a full pool": SCENARIOS / "full-standby-is-replaced.yaml",
+    "a stack is split": SCENARIOS / "stack-fails-over-from-one-moment.yaml",
+    "a name leads to another instance": SCENARIOS / "copies-do-not-get-the-alias.yaml",
+}
+"""The scenarios for the `PATCHES` that `FAILOVER` does not show."""
 TIMINGS_OF_A_FIXED_FAULT = 2
 TIMINGS_OF_AN_OPEN_FAULT = 30
 """The first one that fails ends the search. After an edit, a race may need another timing than the saved one."""
@@ -61,7 +67,7 @@ def test_scenario(file: Path) -> None:
 
 @pytest.mark.parametrize("fault", PATCHES)
 def test_broken_failover_is_noticed(fault: str) -> None:
-    scenario = SCENARIOS / "full-standby-is-replaced.yaml" if fault == "ignores a full pool" else FAILOVER
+    scenario = SHOWN_BY.get(fault, FAILOVER)
     assert outcomes(simulate("--scenario", scenario, "--timings=1", "--patience=20", broken=fault)) == [fault]
 
 

@@ -23,6 +23,7 @@ from tests.harness.chaos.random_workload.model import (
 )
 from tests.harness.chaos.random_workload.operation import Operation, applied, outcomes
 from tests.harness.chaos.random_workload.storage_operations import trash_restore
+from tests.harness.chaos.simulation.moments import Moments
 from tests.harness.daemons import ApiError
 
 OLD = frozenset({"m1"})
@@ -250,3 +251,35 @@ def test_copy_may_see_an_instance_between_the_steps_of_its_move(has_steps: bool)
     copy = Operation("copy", print, [lambda model: model.add(replace(model.find(WEB), name="copy"))])
     seen = [replace(WEB, pool="slow", project="p2"), replace(WEB, pool="slow", name="copy")]
     assert allows(Model([WEB]), [move, copy], seen) == has_steps
+
+
+@pytest.mark.parametrize(
+    ("seen", "is_right"),
+    [
+        (replace(WEB, stack="shop", aliases=frozenset({"db"})), True),
+        (replace(WEB, stack="shop"), True),
+        (replace(WEB, stack="shop", aliases=frozenset({"www"})), False),
+        (WEB, False),
+    ],
+)
+def test_instance_has_its_stack_and_no_alias_of_another(seen: Item, is_right: bool) -> None:
+    assert bool(Model([replace(WEB, stack="shop", aliases=frozenset({"db"}))]).completed([seen])) == is_right
+
+
+@pytest.mark.parametrize(
+    ("has_file", "has_row", "is_right"),
+    [(True, True, True), (True, False, True), (False, False, True), (False, True, False)],
+)
+def test_failover_of_a_stack_cannot_keep_a_write_and_lose_an_earlier_one(
+    has_file: bool, has_row: bool, is_right: bool
+) -> None:
+    def shop(has_file: bool, has_row: bool) -> Model:
+        service = replace(WEB, stack="shop", disks={}, data=frozenset(), config={"cluster.failover": "true"})
+        web = replace(service, data=OLD if has_file else frozenset())
+        return Model([web, replace(service, name="db", id=3, data=NEW if has_row else frozenset())])
+
+    moments = Moments()
+    moments.note(shop(False, False), shop(True, False))
+    moments.note(shop(True, False), shop(True, True))
+    before = shop(True, True)
+    assert (not list(moments.problems(before, [before], shop(has_file, has_row)))) == is_right

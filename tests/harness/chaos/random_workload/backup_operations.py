@@ -1,8 +1,8 @@
 """Operations on off-site backups: making, scheduling, testing and restoring them."""
 
 import itertools
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -14,6 +14,7 @@ from tests.harness.chaos.random_workload.model import (
     LIMITED,
     MEMBERS,
     UNNAMED,
+    Capture,
     Disk,
     Effect,
     Item,
@@ -29,6 +30,7 @@ from tests.harness.offsite import BACKUPS
 SCHEDULE = "backups.schedule"
 _FATES = ("new", "same", "own", "named")
 """A saved volume is created, or overwrites itself, the restored instance's volume of its name, or one that is named."""
+_MOST_STACK_VOLUMES = 4
 
 
 def saved_contents(model: Model, item: Item) -> list[Item]:
@@ -43,6 +45,19 @@ def saved_contents(model: Model, item: Item) -> list[Item]:
     return [*saved, *(Item("volume", item.project, name, pool, item.member, None) for pool, name in missing)]
 
 
+def _capture(model: Model, item: Item) -> Capture:
+    instances = [other for other in model.service(item) if other.kind == "instance"] if item.stack else []
+    volumes = {(saved.pool, saved.name): saved for other in instances for saved in saved_contents(model, other)[1:]}
+    group = [*(replace(other.copy(), snapshots={}) for other in instances), *volumes.values()]
+    return Capture(saved_contents(model, item), group)
+
+
+def _shares_volumes(capture: Capture) -> bool:
+    """Return whether another instance in the backup of a stack attaches a volume of the named instance."""
+    own = {disk[:2] for disk in capture.own[0].disks.values()}
+    return any(disk[:2] in own for other in capture.group[1:] for disk in other.disks.values())
+
+
 def lacks_size(backup: Backup) -> bool:
     """Return whether a restore would ask for the size of a volume that did not exist, to check the project's limit."""
     missing = (item for items in backup.contents for item in items if not item.id)
@@ -55,7 +70,7 @@ def back_up(g: Generator) -> Operation:
     number = g.number()
 
     def effect(model: Model) -> None:
-        model.captured[number] = saved_contents(model, model.find(one))
+        model.captured[number] = _capture(model, model.find(one))
 
     is_volume = one.kind == "volume"
     path = f"{BACKUPS}?project={one.project}" + (f"&target={one.member}" if is_volume else "")
@@ -63,15 +78,26 @@ def back_up(g: Generator) -> Operation:
     return Operation(f"back up {one.label}", run, [effect], members=[one.member], number=number)
 
 
-def recorded(listed: dict[str, Any], number: int, captures: Sequence[list[Item]]) -> Backup:
+def recorded(listed: dict[str, Any], number: int, captures: Sequence[Capture]) -> Backup:
     """Return an operation's backup as the API lists it, with the possible contents that have its volumes."""
     ids = {(one["pool"], one["name"]): one["id"] for one in listed["volumes"]}
     contents: list[list[Item]] = []
-    for items in captures:
-        places = {(one.pool, one.name) for one in items if one.kind == "volume" and one.data is not None}
-        if (places <= set(ids) if listed["group"] else places == set(ids)) and items not in contents:
-            contents.append(items)
-    return Backup(listed["id"], contents, ids, number, bool(listed["group"]))
+    stacks: list[list[Item]] = []
+    is_group = bool(listed["group"]) and not listed["stack"]
+    for capture in (capture for capture in captures if capture.own[0].stack == listed["stack"]):
+        volumes = (item for item in capture.group or capture.own if item.kind == "volume")
+        places = {(volume.pool, volume.name) for volume in volumes if volume.data is not None}
+        if capture.group:
+            others = sum(item.kind == "instance" for item in capture.group[1:])
+            fits = others == len(listed["group"]) and places == set(ids)
+        else:
+            fits = places <= set(ids) if listed["group"] else places == set(ids)
+        if fits and capture.own not in contents:
+            contents.append(capture.own)
+        if fits and capture.group and capture.group not in stacks:
+            stacks.append(capture.group)
+            is_group |= _shares_volumes(capture)
+    return Backup(listed["id"], contents, ids, number, is_group, stacks)
 
 
 def schedule_backups(g: Generator) -> Operation:
@@ -113,6 +139,8 @@ class Restore:
         number: Is unique, and makes the IDs of what it creates so.
         replaces: It restores in place. Otherwise it makes a copy.
         names_volumes: The request allows it to overwrite whichever volumes have those names.
+        stack: The name that the stack gets, if a whole stack is restored.
+        other_names: The names for the other instances of that stack, by their IDs.
     """
 
     project: str
@@ -123,17 +151,21 @@ class Restore:
     replaces: bool = False
     names_volumes: bool = False
     keeps_snapshot: bool = True
+    stack: str = ""
+    other_names: Mapping[int, str] = field(default_factory=dict)
 
     def effects(self, contents: Sequence[Item]) -> Iterator[Effect]:
         """Yield an effect for each choice of what becomes of the volumes."""
         volumes = [item for item in contents if item.kind == "volume"]
-        instance = contents[0] if contents[0].kind == "instance" else None
+        instances = [item for item in contents if item.kind == "instance"]
         for fates in itertools.product(_FATES, repeat=len(volumes)):
-            yield partial(self._apply, instance=instance, volumes=list(zip(volumes, fates, strict=True)))
+            yield partial(self._apply, instances=instances, volumes=list(zip(volumes, fates, strict=True)))
 
-    def _apply(self, model: Model, instance: Item | None, volumes: Sequence[tuple[Item, str]]) -> None:
-        old = model.instance(self.project, self.name) if instance and self.replaces else None
-        member = old.member if old else self.member
+    def _apply(self, model: Model, instances: Sequence[Item], volumes: Sequence[tuple[Item, str]]) -> None:
+        names = [self.other_names.get(instance.id, self.name) for instance in instances]
+        present = [model.instance(self.project, name) if self.replaces else None for name in names]
+        replaced = [old for old in present if old]
+        member = replaced[0].member if replaced else self.member
         places = {}
         for index, (saved, fate) in enumerate(volumes, 1):
             volume = self._new(saved, self._volume_name(model, saved), member, index)
@@ -142,12 +174,27 @@ class Restore:
             elif saved.data is None:  # It has opted out, and the instance gets an existing volume as it is.
                 need(fate == "same")
             else:
-                volume = self._overwrite(self._counterpart(model, saved, volume, old, fate), saved)
+                volume = self._overwrite(self._counterpart(model, saved, volume, replaced, fate), saved)
             places[saved.pool, saved.name] = volume.pool, volume.name
-        if instance:
-            now = self._overwrite(old, instance) if old else model.add(self._new(instance, self.name, member, 0))
-            for name, disk in instance.disks.items():
-                now.disks[name] = Disk(*places.get(disk[:2], disk[:2]), disk.subpath)
+        for instance in model.stack(self.project, self.stack):  # Those that have joined since the backup stay stopped.
+            need(self.replaces)
+            instance.is_running = False
+            instance.is_down = False
+        for index, (saved, name, old) in enumerate(zip(instances, names, present, strict=True)):
+            if old:
+                now = self._overwrite(old, saved)
+                now.aliases |= saved.aliases
+            else:
+                now = model.add(self._new_instance(model, saved, name, member, index and len(volumes) + index))
+            now.is_running |= bool(self.stack) and self.replaces and saved.is_running
+            for device, disk in saved.disks.items():
+                now.disks[device] = Disk(*places.get(disk[:2], disk[:2]), disk.subpath)
+
+    def _new_instance(self, model: Model, saved: Item, name: str, member: str, index: int) -> Item:
+        new = self._new(saved, name, member, index)
+        if self.replaces and not model.has_original(saved):
+            return replace(new, stack=saved.stack, aliases=saved.aliases)
+        return replace(new, stack=self.stack)
 
     def _volume_name(self, model: Model, saved: Item) -> str:
         if saved.data is not None:
@@ -155,14 +202,14 @@ class Restore:
         now = model.by_id(saved.id)
         is_known = now and (now.project, now.pool, now.moves) == (self.project, saved.pool, saved.moves)
         name = now.name if now and is_known and not now.is_trashed else ""
-        return ("" if self.replaces else f"{self.name}-") + (name or saved.name)
+        return ("" if self.replaces else f"{self.stack or self.name}-") + (name or saved.name)
 
     def _new(self, saved: Item, name: str, member: str, index: int) -> Item:
         id = -(self.number * 10 + index)
         data = saved.data or frozenset()
         return Item(saved.kind, self.project, name, saved.pool, member, data, flavor=saved.flavor, id=id)
 
-    def _counterpart(self, model: Model, saved: Item, new: Item, instance: Item | None, fate: str) -> Item:
+    def _counterpart(self, model: Model, saved: Item, new: Item, instances: Sequence[Item], fate: str) -> Item:
         """Return the existing volume that a saved one may overwrite for one of the reasons in `_FATES`."""
         need(self.replaces)
         is_named = new.name == self.name  # The request is for this very volume.
@@ -173,8 +220,9 @@ class Restore:
             volume = need(model.by_id(saved.id))
             need(not volume.is_trashed and (volume.project, volume.member) == (new.project, new.member))
         else:
-            volume = need([one for one in model.attached(need(instance)) if one.name == new.name])[0]
-        need(is_named or all(user is instance for user in model.users(volume)))
+            attached = (volume for instance in instances for volume in model.attached(instance))
+            volume = need([volume for volume in attached if volume.name == new.name])[0]
+        need(is_named or all(user in instances for user in model.users(volume)))
         return volume
 
     def _overwrite(self, item: Item, saved: Item) -> Item:
@@ -186,7 +234,10 @@ class Restore:
 
     def operation(self, backup: Backup) -> Operation:
         """Return the operation that makes this request. A killed daemon may leave no part of the restore."""
-        body: dict[str, object] = {"name": self.name, "project": self.project}
+        body: dict[str, object] = {"name": self.stack or self.name, "project": self.project}
+        possible = backup.stacks if self.stack else backup.contents
+        if self.stack:
+            body["stack"] = True
         if self.replaces:
             body |= {"replace": True, "no_snapshot": not self.keeps_snapshot}
         else:
@@ -194,9 +245,9 @@ class Restore:
         if self.names_volumes:
             body["overwrite_volumes"] = [f"{pool}/{name}" for (pool, _saved), name in self.volume_names.items()]
         return Operation(
-            f"restore backup {backup.id} of {' + '.join(map(str, backup.contents[0]))} on {self.member} with {body}",
+            f"restore backup {backup.id} of {' + '.join(map(str, possible[0]))} on {self.member} with {body}",
             request("POST", f"{BACKUPS}/{backup.id}/restore?target={self.member}", body),
-            [effect for contents in backup.contents for effect in self.effects(contents)],
+            [effect for contents in possible for effect in self.effects(contents)],
             members=[self.member],
         )
 
@@ -244,6 +295,43 @@ def restore_in_place(g: Generator) -> Operation:
     operation = restore.operation(backup)
     operation.must_succeed = old is not None and _is_unchanged(g.model, backup, old)
     return _slowed(g.site, operation) if old and old.is_protected and g.chance(0.5) else operation
+
+
+def restore_stack(g: Generator) -> Operation:
+    """Restore a whole stack: in place or after a deletion, where it then runs as it did, or else as a copy."""
+    backup = g.one_of(backup for backup in g.backups.values() if len(backup.stacks) == 1)
+    listed = call(g.site.api, "GET", f"{BACKUPS}/{backup.id}")
+    [saved] = backup.stacks
+    project = saved[0].project
+    instances = [item for item in saved if item.kind == "instance"]
+    names = {item.id: (g.model.by_id(item.id) or item).name for item in instances}
+    g.about += [*names.values(), *(volume["name"] for volume in listed["volumes"])]
+    g.require(g.is_near(*g.about) and listed["project"] == project)
+    g.require(sorted(names.values()) == sorted([listed["name"], *listed["group"]]))
+    g.require(all(item.stack == saved[0].stack and not item.is_down for item in instances))
+    # Each volume multiplies the outcomes, and a missing volume would keep an instance from starting.
+    g.require(len(saved) - len(instances) <= _MOST_STACK_VOLUMES and all(item.id for item in saved))
+    number = g.number()
+    is_copy = g.chance(0.25)
+    g.require(len(g.model.live("instance")) < MOST + 2 * (not is_copy))
+    stack = f"{g.prefix}c{number}" if is_copy else saved[0].stack
+    prefix = f"{stack}-" if is_copy else ""
+    present = {volume["id"]: volume["name"] for volume in listed["volumes"]}
+    elsewhere = g.member()
+    restore = Restore(
+        project,
+        prefix + listed["name"],
+        member=next((item.member for item in g.model.stack(project, stack)), elsewhere),
+        volume_names={
+            place: f"{prefix}{index}" if is_copy else present[id]
+            for index, (place, id) in enumerate(sorted(backup.volume_ids.items()))
+        },
+        number=number,
+        replaces=not is_copy,
+        stack=stack,
+        other_names={id: prefix + name for id, name in names.items()},
+    )
+    return replace(restore.operation(backup), is_alone=True)
 
 
 def _slowed(site: Site, restore: Operation) -> Operation:
@@ -317,6 +405,7 @@ WEIGHTS: dict[Builder, float] = {
     delete_backup: 1.5,
     restore_copy: 3,
     restore_in_place: 9,
+    restore_stack: 9,
     restore_file: 4,
     run_restore_test: 1,
 }

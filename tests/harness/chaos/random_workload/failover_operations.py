@@ -33,7 +33,8 @@ from tests.harness.chaos.random_workload.operation import Disturbance, Operation
 from tests.harness.chaos.random_workload.site import IMAGE, Site, call, collection, until, url
 from tests.harness.daemons import ApiError, Daemon
 
-PROTECTION = {"cluster.failover": "true", "cluster.failover.interval": "5"}
+SHORT_INTERVAL = {"cluster.failover.interval": "5"}
+PROTECTION = {"cluster.failover": "true", **SHORT_INTERVAL}
 _OUTAGE_THRESHOLD = 15
 """Seconds. With the shortest threshold, a stall of a loaded machine would fence the other members too."""
 _LEASE_RENEWAL = 3

@@ -35,7 +35,9 @@ class Backup:
         contents: What it may contain, if it was made beside another operation: the object, followed by its volumes.
         volume_ids: The IDs that the API gives to the volumes in each of `contents`, by pool and saved name.
         number: That of the operation that has made it.
-        is_group: It also has other instances, which `contents` lacks. Only its files and restore tests are modelled.
+        is_group: Other instances share its volumes, and `contents` lacks them. It is then restored only as a stack,
+            for a file, or by a restore test.
+        stacks: For an instance in a stack, the possible values of `Capture.group`.
     """
 
     id: str
@@ -43,6 +45,7 @@ class Backup:
     volume_ids: dict[tuple[str, str], str]
     number: int = 0
     is_group: bool = False
+    stacks: Sequence[list[Item]] = ()
 
 
 def request(method: str, path: str, body: object = None) -> Callable[[Daemon], Any]:

@@ -303,7 +303,9 @@ def copy(g: Generator) -> Operation:
 
     def effect(model: Model) -> None:
         now = model.find(one)
-        copied = model.add(replace(now, name=new.name, member=new.member, id=new.id, is_running=False, is_down=False))
+        copied = model.add(replace(now.as_copy(), name=new.name, member=new.member, id=new.id, config={}))
+        copied.is_running = False
+        copied.is_down = False
         if snapshot:
             saved = need(now.snapshots.get(snapshot))
             copied.data = saved.data

@@ -29,6 +29,7 @@ UNNAMED = "?"
 """Follows the prefix of a snapshot that the daemon names, until that name has been seen."""
 _UNMODELLED = (SCHEDULED, BEFORE_RESTORE)
 """Prefixes of the snapshots that may exist beside the model's. A restore that was rolled back may leave its own."""
+_UUID = "volatile.uuid"
 _MARKER = re.compile(r"(\w+/)?m\d+")
 """Matches a marker that is not damaged."""
 
@@ -105,6 +106,9 @@ class Item:
         entry: Its ID in the trash, once that has been seen.
         flavor: "app" for an application container, "block" for a block volume.
         id: Stays through renames, moves and the trash. The API does not show the daemon's own.
+        stack: The name of an instance's stack, or "".
+        aliases: The DNS aliases that an instance may have: those that were ever given to it, or to the instance that
+            it has replaced. In an observation, those that its NICs have.
         moves: How often a volume was moved without an instance. For backups, it is a new volume after each.
         unmodelled: The names of its snapshots with an `_UNMODELLED` prefix that the model has not asked for.
         disks: Like `config`, `has_profile` and `unmodelled`, these are not compared but adopted from the cluster after
@@ -126,6 +130,8 @@ class Item:
     entry: str = ""
     flavor: str = ""
     id: int = 0
+    stack: str = ""
+    aliases: frozenset[str] = frozenset()
     moves: int = 0
     unmodelled: frozenset[str] = frozenset()
     disks: dict[str, Disk] = field(default_factory=dict)
@@ -141,7 +147,8 @@ class Item:
         snapshots = (f"@{name}{show(one.data)}" for name, one in sorted(self.snapshots.items()))
         disks = (f"{name}={'/'.join(filter(None, disk))}" for name, disk in sorted(self.disks.items()))
         words = (self.kind, f"{self.project}/{self.name}", self.pool, "on", self.member, state, show(self.data))
-        return " ".join(filter(None, (*words, *snapshots, *disks)))
+        identity = (self.stack and f"stack={self.stack}", *(f"alias={alias}" for alias in sorted(self.aliases)))
+        return " ".join(filter(None, (*words, *snapshots, *disks, *identity)))
 
     @property
     def label(self) -> str:
@@ -167,6 +174,10 @@ class Item:
         """Return a copy that shares nothing mutable."""
         return replace(self, snapshots=dict(self.snapshots), disks=dict(self.disks))
 
+    def as_copy(self) -> "Item":
+        """Return this item without what a second instance does not inherit."""
+        return replace(self, stack="", aliases=frozenset())
+
     def take_snapshot(self, name: str) -> None:
         self.snapshots[name] = Snapshot(self.data, dict(self.disks))
 
@@ -184,6 +195,8 @@ class Item:
         if self.is_trashed:  # The trash shows only the number of snapshots.
             result.unmodelled = frozenset(list(seen.snapshots)[len(self.snapshots) :])
             return result if len(seen.snapshots) >= len(self.snapshots) else None
+        if self.stack != seen.stack or not seen.aliases <= self.aliases:
+            return None
         named = self.named_snapshots(seen)
         result.unmodelled = frozenset(seen.snapshots.keys() - named.keys())
         if not all(name.startswith(_UNMODELLED) for name in result.unmodelled):
@@ -215,6 +228,18 @@ class Item:
         return named
 
 
+class Capture(NamedTuple):
+    """What a backup contains.
+
+    Attributes:
+        own: The object, followed by its volumes.
+        group: For an instance in a stack, all instances and volumes of its group, beginning with that instance.
+    """
+
+    own: list[Item]
+    group: list[Item]
+
+
 class _Leeway(Enum):
     """How far an item may differ from the model. Each value includes the ones before it."""
 
@@ -243,7 +268,7 @@ class Model:
 
     Attributes:
         items: Those in the trash are in the order of their deletion.
-        captured: What the backups of this step contain, by operation number: the object, followed by its volumes.
+        captured: What the backups of this step contain, by operation number.
         diverged: The diverged data, each entry with the markers that no item has.
         is_scattered: An evacuation may have moved any instance, with its volumes.
         removed: A member that has been removed by force. Its items are gone, unless they have failed over.
@@ -251,7 +276,7 @@ class Model:
 
     items: list[Item] = field(default_factory=list)
     limits: Limits = field(default_factory=Limits)
-    captured: dict[int, list[Item]] = field(default_factory=dict)
+    captured: dict[int, Capture] = field(default_factory=dict)
     diverged: tuple[Diverged, ...] = ()
     is_scattered: bool = False
     outage: Outage | None = None
@@ -318,9 +343,19 @@ class Model:
     def users(self, volume: Item) -> list[Item]:
         return [one for one in self.live("instance") if any(volume is other for other in self.attached(one))]
 
+    def stack(self, project: str, name: str) -> list[Item]:
+        """Return the instances of a stack, or none if the name is ""."""
+        return [item for item in self.live("instance") if name and (item.project, item.stack) == (project, name)]
+
+    def has_original(self, saved: Item) -> bool:
+        """Return whether an instance from a backup or the trash still exists, so that it can only return as a copy."""
+        present = (item for item in self.live("instance") if item.project == saved.project)
+        return any(item.config.get(_UUID) == saved.config.get(_UUID, "") for item in present)
+
     def add(self, item: Item) -> Item:
-        """Add and return a copy of an item, whose name must be free."""
+        """Add and return a copy of an item, whose name must be free, and which must be on the member of its stack."""
         need(not self.namesake(item))
+        need(all(other.member == item.member for other in self.stack(item.project, item.stack)))
         self.items.append(item.copy())
         return self.items[-1]
 
@@ -335,11 +370,12 @@ class Model:
         """Move an instance with its volumes, which no other instance may need and whose names must be free there.
 
         A volume that several instances or a profile attach may exist once per member. An unprotected instance then
-        uses the target's.
+        uses the target's. An instance cannot leave the member of its stack.
         """
         if (project, member) == (instance.project, instance.member):
             return
         need(project == instance.project or not self.instance(project, instance.name))
+        need(all(other is instance or other.member == member for other in self.stack(project, instance.stack)))
         volumes = []
         for volume in self.attached(instance):
             is_shared = len(self.users(volume)) > 1
@@ -354,10 +390,11 @@ class Model:
             item.member = member
 
     def service(self, instance: Item) -> list[Item]:
-        """Return an instance with its volumes, the other users of those, their volumes, and so on."""
+        """Return an instance with its stack and volumes, the other users of those, their volumes, and so on."""
         service = [instance]
         for item in service:
             linked = self.attached(item) if item.kind == "instance" else self.users(item)
+            linked += [] if item.is_trashed else self.stack(item.project, item.stack)
             service.extend([one for one in linked if one not in service])
         return service
 
@@ -537,11 +574,16 @@ def undecided(models: Iterable[Model]) -> list[Model]:
     """Return the first of the models that fit one observation, and each further one that expects other files.
 
     The trees of volumes' snapshots and of the trash have no names, so a scheduled snapshot can stand in for one until
-    it expires. Only then does the order of a snapshot and a simultaneous write show.
+    it expires. Only then does the order of a snapshot and a simultaneous write show. Likewise, the stack and the
+    aliases of an instance in the trash show only when it returns.
     """
+
+    def hidden(model: Model) -> object:
+        return model.trees, {item.id: (item.stack, item.aliases) for item in model.items}
+
     kept: list[Model] = []
     for model in models:
-        if all(model.trees != other.trees for other in kept):
+        if all(hidden(model) != hidden(other) for other in kept):
             kept.append(replace(model, captured={}))
     return kept
 
@@ -555,6 +597,16 @@ def difference(models: Sequence[Model], seen: Sequence[Item]) -> list[str]:
         return [*(f"expected {item}" for item in expected), *(f"found    {item}" for item in found)]
 
     return min(map(lines, models), key=len)
+
+
+def split_stacks(model: Model) -> list[str]:
+    """Describe the stacks that are on several members, or of which only a part is protected."""
+    stacks = (model.stack(*key) for key in sorted({(item.project, item.stack) for item in model.live("instance")}))
+    return [
+        ", ".join(f"{item.label} protected={item.is_protected}" for item in instances)
+        for instances in stacks
+        if len({(item.member, item.is_protected) for item in instances}) > 1
+    ]
 
 
 def separated(before: Model, after: Model) -> str:

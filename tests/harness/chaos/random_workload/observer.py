@@ -26,6 +26,8 @@ from tests.harness.chaos.random_workload.site import Site, call
 from tests.harness.daemons import ApiError, Daemon
 
 SUBPATH = "sub"
+ALIASES = "dns.aliases"
+"""The key of a NIC. The workload gives it at most one alias."""
 ROOT_MARKERS = "/wl"
 """The directory of the markers in a root file system."""
 BLOCK_SIZE = 4096
@@ -187,6 +189,8 @@ def _instances(api: Daemon) -> Iterator[Item]:
             },
             is_running=state == "Running",
             is_down=state == "Stopped" and bool(one.get("failure")),
+            stack=one.get("stack", ""),
+            aliases=frozenset(filter(None, (device.get(ALIASES) for device in one["expanded_devices"].values()))),
             disks=_disks(one["expanded_devices"]),
             config=one["expanded_config"],
             has_profile=PROFILE in one["profiles"],

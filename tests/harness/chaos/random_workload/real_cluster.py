@@ -18,7 +18,7 @@ from tests.harness import failover, oci_images
 from tests.harness.chaos.random_workload.model import MEMBERS
 from tests.harness.chaos.random_workload.operation import Disturbance, Operation
 from tests.harness.chaos.random_workload.runner import Options, Report, Workload, weights_of
-from tests.harness.chaos.random_workload.site import APPLICATIONS, OFTEN, SCHEDULE_INTERVAL, Site, call
+from tests.harness.chaos.random_workload.site import APPLICATIONS, NETWORK, NIC, OFTEN, SCHEDULE_INTERVAL, Site, call
 from tests.harness.container_leaks import host_resources
 from tests.harness.crash.state_snapshot import container_cgroups
 from tests.harness.daemons import Cluster, Daemon, processes_of
@@ -29,14 +29,12 @@ from tests.harness.programs.fast_schedules import due_every
 from tests.harness.registry import Registry, running_registry
 from tests.harness.servers import PREFIX, host_of
 
-_NETWORK = "wlnet"
-
 
 class RealSite(Site):
     """Three daemons in network namespaces."""
 
     threshold = failover.PATIENT
-    network_devices = {"eth0": {"type": "nic", "network": _NETWORK, "name": "eth0"}}
+    network_devices = {"eth0": NIC}
 
     def __init__(self, cluster: Cluster, registry: Registry, directory: Path) -> None:
         super().__init__(cluster.members, registry.address, directory)
@@ -60,7 +58,7 @@ class RealSite(Site):
         failover.wait_for_voters(self._cluster)
 
     def kernel_objects(self) -> set[str]:
-        network = f"/1.0/networks/{_NETWORK}"
+        network = f"/1.0/networks/{NETWORK}"
         found = {f"{member.name} {line}" for member in self.members.values() for line in _kernel_objects(member)}
         found |= {f"lease {one}" for one in call(self.api, "GET", f"{network}/leases") if one["type"] != "gateway"}
         return found | {f"network used by {one}" for one in call(self.api, "GET", network)["used_by"]}
@@ -89,7 +87,6 @@ def running_site(directory: Path, image: bytes) -> Iterator[RealSite]:
         member.program = patched_daemon(due_every, OFTEN, SCHEDULE_INTERVAL)
     try:
         api = cluster.start().form()[1]
-        api.post("/1.0/networks", {"name": _NETWORK, "type": "overlay", "config": {"ipv6.address": "none"}})
         with running_registry(directory / "registry", api) as registry:
             for tag, script in APPLICATIONS.items():
                 registry.push(f"app:{tag}", oci_images.shell().with_config(Cmd=["/bin/sh", "-c", f"{script} # {tag}"]))

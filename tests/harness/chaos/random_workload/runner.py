@@ -21,6 +21,7 @@ from tests.harness.chaos.random_workload import (
     failover_operations,
     instance_operations,
     profile_operations,
+    stack_operations,
     storage_operations,
 )
 from tests.harness.chaos.random_workload.generator import Builder, Generator
@@ -34,6 +35,7 @@ from tests.harness.chaos.random_workload.model import (
     Limits,
     Model,
     difference,
+    split_stacks,
     undecided,
 )
 from tests.harness.chaos.random_workload.observer import (
@@ -56,11 +58,13 @@ WEIGHTS = {
     **backup_operations.WEIGHTS,
     **profile_operations.WEIGHTS,
     **failover_operations.WEIGHTS,
+    **stack_operations.WEIGHTS,
     **cluster_operations.WEIGHTS,
 }
 KINDS = {builder.__name__: builder for builder in WEIGHTS}
 OFTEN_FACTOR = 6
 """Multiplies the weight of the kinds in `Options.often`."""
+SPLIT_STACK = "a stack is split"
 _RAW_ERROR = re.compile(r"Internal error|Traceback|No such file|Errno|exit status|ERROR:|rsync error|^not found$", re.I)
 _BUSY = re.compile("busy|Try again")
 _OVER_LIMIT = re.compile(r"Reached maximum|limits\.(disk|instances)")
@@ -457,6 +461,8 @@ class Workload(ABC):
             self._report.counts["scheduled snapshots"] += sum(name.startswith(SCHEDULED) for name in new)
             if item.config.get("volatile.unfinished_restore") and not (old and old.config == item.config):
                 self._fault("half restored", str(item))
+        if split := split_stacks(model):
+            self._fault(SPLIT_STACK, *split)
         for one in model.live("instance"):
             self._containers.add(qualified_name(one.project, one.name))
         self._generator.model = model

@@ -18,6 +18,9 @@ _TARGET = f"{offsite.TARGETS}/vault"
 _UPLOAD = "3Mbit"
 _DOWNLOAD = "8Mbit"
 """With these bandwidths, a transfer takes a second or more, in which other operations and schedules overlap it."""
+NETWORK = "wlnet"
+NIC = {"type": "nic", "network": NETWORK, "name": "eth0"}
+"""The device `eth0`, on the only overlay."""
 IMAGE = {"type": "image", "alias": "busybox"}
 OFTEN = "@yearly"
 """The schedule that these daemons run every few seconds."""
@@ -138,10 +141,11 @@ class Site(ABC):
             failover.forget_orphans(member)
 
     def set_up(self, image: bytes) -> None:
-        """Give a new cluster its pools, image, projects and backup target."""
+        """Give a new cluster its pools, overlay, image, projects and backup target."""
         api = self.api
         for name, driver in POOLS.items():
             api.post("/1.0/storage-pools", {"name": name, "driver": driver})
+        api.post("/1.0/networks", {"name": NETWORK, "type": "overlay", "config": {"ipv6.address": "none"}})
         fingerprint = call(api, "POST", "/1.0/images", image)["fingerprint"]
         api.post("/1.0/images/aliases", {"name": IMAGE["alias"], "target": fingerprint})
         api.patch("/1.0", {"config": {"trash.retention": "7d", "cluster.healing_boot_grace": "0"}})

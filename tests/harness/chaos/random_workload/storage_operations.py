@@ -204,7 +204,8 @@ def trash_restore(model: Model, one: Item, name: str) -> Operation:
     def bring_back(model: Model, item: Item, name: str) -> None:
         need(item.is_trashed)
         model.remove(item)
-        model.add(replace(item, name=name, is_trashed=False, entry=""))
+        is_copy = name != item.name or model.has_original(item)
+        model.add(replace(item.as_copy() if is_copy else item, name=name, is_trashed=False, entry=""))
 
     def effect(model: Model, volumes: Sequence[Item], is_whole: bool) -> None:
         need(operation.error or sorted(volume.name for volume in volumes) == sorted(operation.result["volumes"]))

@@ -28,12 +28,19 @@ _OPENINGS = (
     ("launch", "protect", "write", "write"),
     ("launch", "protect", "write", "write", "stop"),
     ("launch", "create_and_attach", "write", "write", "snapshot", "stop", "change_id_map"),
+    ("launch_in_stack", "launch_in_stack", "protect_stack", "give_alias", "write", "write", "write"),
+    ("launch_in_stack", "create_and_attach", "launch_in_stack", "protect_stack", "write", "write", "write", "back_up"),
+    ("launch_in_stack", "give_alias", "launch_in_stack", "create_and_attach", "write", "write", "back_up", "write"),
+    ("launch", "give_alias", "protect", "write", "snapshot", "write", "back_up"),
 )
 """The kinds of operations with which a seed may begin, because random steps rarely build such states."""
 _ALWAYS = ("launch", "start", "write")
 """The kinds that every seed has, since all others need instances with data."""
+_ON_STACKS = ("join_stack", "leave_stack", "protect_stack", "move_stack", "restore_stack", "outage", "open_diverged")
+"""The kinds that a seed is more likely to have if it begins with a stack."""
 _LONG = {
-    **dict.fromkeys(("fail_over", "force_failover", "move", "move_combined"), 3),
+    **dict.fromkeys(("fail_over", "force_failover", "move", "move_combined", "move_stack"), 3),
+    **dict.fromkeys(("launch_in_stack", "protect_stack", "restore_stack"), 1),
     **dict.fromkeys(("move_volume", "copy", "copy_volume", "refresh", "replicate", "open_diverged"), 1),
     **dict.fromkeys(("restore_snapshot", "restore_in_place", "back_up", "update_image", "delete", "undelete"), 1),
     **dict.fromkeys(("evacuate", "replace_member"), 0.2),
@@ -60,17 +67,23 @@ class Planner:
         self._generator = generator
         self._options = options
         self._rng = Random(f"plan {options.seed}")
+        self._openings = self._rng.choices(_OPENINGS, k=self._rng.randint(1, 2))
         self._operation_weights = self._choose_operations()
         self._fault_weights = self._choose_faults()
         self._race = self._choose_race()
 
     def _choose_operations(self) -> dict[Builder, float]:
         share = self._rng.choice([0.15, 0.3, 0.6])
+        has_stack = any("launch_in_stack" in opening for opening in self._openings)
         weights = {}
         for builder, weight in weights_of(self._options).items():
             if builder.__name__ in _ALWAYS:
                 weights[builder] = weight * share
-            elif builder.__name__ in self._options.often or self._rng.random() < share:
+            elif (
+                builder.__name__ in self._options.often
+                or self._rng.random() < share
+                or (has_stack and builder.__name__ in _ON_STACKS and self._chance(0.5))
+            ):
                 weights[builder] = weight
         return weights
 
@@ -99,7 +112,7 @@ class Planner:
 
     def plans(self) -> Iterator[Plan]:
         """Yield steps until no operation is possible. Each must have run before the next is asked for."""
-        for opening in self._rng.choices(_OPENINGS, k=self._rng.randint(1, 2)):
+        for opening in self._openings:
             about: list[str] = []
             for kind in (kind for kind in opening if kind not in self._options.skip):
                 about = [] if kind == "launch" else about

@@ -1,6 +1,7 @@
 """Rules 3 to 5: no record stays in a passing phase, the cluster settles, and it reacts to a full pool.
 
-The fake containers check rule 1 at each start, and deletions.py checks rule 2.
+The fake containers check rule 1 at each start, and deletions.py checks rule 2. Rule 6 is checked for the real
+workload too, by its runner. names.py and moments.py check rules 7 and 8.
 """
 
 from collections import Counter

@@ -15,6 +15,7 @@ from tests.harness.chaos.simulation.fakes import (
     fence,
     images,
     network,
+    overlay,
     raft_disk,
     restic,
     runtime,
@@ -36,7 +37,7 @@ def install_fakes(seed: int) -> None:
     world.seed(seed)
     patches = Patches(pytest.MonkeyPatch())
     runtime.install(patches, seed)
-    for module in (containers, daemon, fence, images, network, raft_disk, restic, storage, storage_calls):
+    for module in (containers, daemon, fence, images, network, overlay, raft_disk, restic, storage, storage_calls):
         module.install(patches)
     patches.set(observer, "MARKER_SIZES", _MARKER_SIZES)
     patches.apply()

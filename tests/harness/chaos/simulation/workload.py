@@ -1,4 +1,4 @@
-"""The workload on the simulated cluster: its steps come from a seed or a scenario, and five more rules are checked."""
+"""The workload on the simulated cluster: its steps come from a seed or a scenario, and more rules are checked."""
 
 from collections.abc import Collection, Iterator, Sequence
 from functools import partial
@@ -8,10 +8,11 @@ from tests.harness.chaos.random_workload.model import Item, Model
 from tests.harness.chaos.random_workload.operation import Disturbance, Operation
 from tests.harness.chaos.random_workload.runner import KINDS, Options, Report, Workload
 from tests.harness.chaos.random_workload.site import call, until
-from tests.harness.chaos.simulation import host_faults, rules
+from tests.harness.chaos.simulation import host_faults, names, rules
 from tests.harness.chaos.simulation.deletions import DeletionWatch
 from tests.harness.chaos.simulation.director import Director
 from tests.harness.chaos.simulation.host import Host
+from tests.harness.chaos.simulation.moments import MIXED_MOMENTS, Moments
 from tests.harness.chaos.simulation.planner import Plan, Planner
 from tests.harness.chaos.simulation.scenario import Request, Step
 from tests.harness.chaos.simulation.site import SimulatedSite
@@ -37,6 +38,9 @@ class SimulatedWorkload(Workload):
         self.steps: list[tuple[Step, set[str]]] = []
         self._plans = Planner(self._generator, options).plans()
         self._deletions = DeletionWatch()
+        self._moments = Moments()
+        self._recent: list[Model] = []
+        """The model before the present step, and those that the step may lead to."""
         self._protected: dict[int, str] = {}
         """The member of each item that has been `Protected` there since an earlier step, by the item's ID."""
 
@@ -81,15 +85,24 @@ class SimulatedWorkload(Workload):
         for fault, host in director.struck:
             self._story.append(f"{fault.kind} of {host.name} for {fault.seconds} s, at: {fault.at}")
             self._report.counts["host faults"] += fault.kind != host_faults.STALL
+            self._report.counts["host faults at a stack"] += fault.kind != host_faults.STALL and self._has_stack(host)
         return host_faults.disturbance_of([fault for fault, _host in director.struck])
+
+    def _has_stack(self, host: Host) -> bool:
+        """Return whether a host has a stack of several instances."""
+        here = (item for item in self._model.live("instance") if item.member == host.name)
+        return any(len(self._model.stack(item.project, item.stack)) > 1 for item in here)
 
     def _settle(self, group: Sequence[Operation], disturbance: Disturbance) -> list[Model]:
         possible = self._outcomes(group, max(disturbance, Disturbance.INTERRUPTION)) or [self._model]
         self._deletions.expect(self._model, possible)
+        self._recent = [self._model, *self._alternatives, *possible]
         self._report_violations()
         self._check_phases()
         models = super()._settle(group, disturbance)
         if models:
+            self._check_names(models[0])
+            self._check_moments(group, possible, models[0])
             # In any other step, an item can leave its member or lose its protection, and end the step as it began it.
             is_continuous = len(group) == 1 and not disturbance and group[0].kind != "evacuate"
             self._report_violations(self._still_protected(models[0]) if is_continuous else [])
@@ -123,8 +136,9 @@ class SimulatedWorkload(Workload):
             raise FaultFound
 
     def _report_violations(self, protected: Collection[Item] | None = None) -> None:
-        """Report what the fakes have noticed, and the faults of `DeletionWatch`."""
+        """Report what the fakes have noticed, the faults of `DeletionWatch`, and names that were wrong for a moment."""
         found = [*world.violations, *self._deletions.faults(protected)]
+        found += [(names.WRONG_NAME, problem) for problem in names.passing_problems(self._recent)]
         world.violations.clear()
         for kind, details in found:
             self._fault(kind, details)
@@ -151,6 +165,18 @@ class SimulatedWorkload(Workload):
         online = {member["server_name"] for member in members if member["status"] == "Online"}
         for problem in rules.full_pool_problems(self._model, self._statuses(), online, host.name, seconds):
             world.violate(rules.FULL_POOL_IGNORED, problem)
+
+    def _check_names(self, model: Model) -> None:
+        self._report.counts["steps with an alias"] += bool(names.served())
+        if not until(self._options.patience, lambda: not names.problems(model)):
+            self._fault(names.WRONG_NAME, *names.problems(model))
+
+    def _check_moments(self, group: Sequence[Operation], possible: Sequence[Model], after: Model) -> None:
+        # With `accept_loss`, the user may choose copies from different moments.
+        if not any(operation.accepts_loss for operation in group):
+            for problem in self._moments.problems(self._model, possible, after):
+                self._fault(MIXED_MOMENTS, problem)
+        self._moments.note(self._model, after)
 
     def _check_phases(self) -> None:
         stuck = rules.passing_records()

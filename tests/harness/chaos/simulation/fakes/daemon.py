@@ -35,7 +35,7 @@ from tests.harness.chaos.simulation.fakes.patches import Patches, returning, ret
 from tests.harness.chaos.simulation.host import Process, current_host
 from tests.harness.chaos.simulation.world import world
 
-_HOST_CHECKS = (*checks._FOR_CONTAINERS, "applications", "oci-images", "virtual-machines", "disk-space")
+_HOST_CHECKS = (*checks._FOR_CONTAINERS, "applications", "oci-images", "virtual-machines", "disk-space", "overlays")
 """The checks of `doctor` that look at the real machine."""
 _open_store = Store.__init__
 _commit = Store._commit
