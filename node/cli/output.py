@@ -73,8 +73,12 @@ def _with_stacks_together(rows: Sequence[dict[str, Any]]) -> list[dict[str, Any]
 def endpoint_cells(row: dict[str, Any]) -> dict[str, Any]:
     """Return the cells `address` and `survives_failover` for an object of the API that may have `endpoints`."""
     endpoints = row.get("endpoints") or []
-    # A port on 127.0.0.1 is for the host itself, so its loss concerns no outside client.
-    survives = {endpoint["survives_failover"] for endpoint in endpoints if endpoint["type"] != "local"}
+    # A port of the instance survives if any way to it does. A port on 127.0.0.1 concerns no outside client.
+    outside = [endpoint for endpoint in endpoints if endpoint["type"] != "local"]
+    safe = {(endpoint["protocol"], endpoint["target_ports"]) for endpoint in outside if endpoint["survives_failover"]}
+    survives = {
+        not safe.isdisjoint([("", ""), (endpoint["protocol"], endpoint["target_ports"])]) for endpoint in outside
+    }
     verdict = "PARTLY" if len(survives) > 1 else next(iter(survives), None)
     return {"address": ", ".join(endpoint["description"] for endpoint in endpoints), "survives_failover": verdict}
 

@@ -1,5 +1,6 @@
 """Where clients outside of the cluster reach an instance."""
 
+import msgspec
 import pytest
 
 from lxdnode.drivers.network.external.balancing import Backend, BalancedPort
@@ -84,8 +85,19 @@ def test_endpoint_survives_if_it_follows_a_protected_instance(
 
 
 @pytest.mark.parametrize(
-    ("types", "verdict"), [("", None), ("fixed local", True), ("member", False), ("fixed member", "PARTLY")]
+    ("given", "verdict"),
+    [
+        ("", None),
+        ("fixed:80 local:22", True),
+        ("member:80", False),
+        ("fixed:80 member:80", True),
+        ("fixed: member:80", True),
+        ("fixed:80 member:22", "PARTLY"),
+    ],
 )
-def test_table_says_whether_all_outside_endpoints_survive(types: str, verdict: object) -> None:
-    found = [{"type": type, "description": type, "survives_failover": type == "fixed"} for type in types.split()]
-    assert endpoint_cells({"endpoints": found})["survives_failover"] == verdict
+def test_table_says_whether_all_ports_survive(given: str, verdict: object) -> None:
+    found = [
+        endpoints.Endpoint(type, "", ports and "tcp", ports, ports, survives_failover=type == "fixed")  # type: ignore[arg-type]
+        for type, _, ports in (word.partition(":") for word in given.split())
+    ]
+    assert endpoint_cells({"endpoints": msgspec.to_builtins(found)})["survives_failover"] == verdict
