@@ -64,6 +64,8 @@ def switch_off(client: Client, project: str, instance: str, *, deletes_address: 
     for fixed in before["addresses"]:
         outcome = "no longer leads here" if deletes_address else 'is kept. "unprotect --delete-address" deletes it'
         click.echo(escape_unprintable(f"  The address {fixed['address']} {outcome}"))
+    if deletes_address and before["addresses"] and before["stack"]:
+        click.echo('  If the stack is from a Compose file, "lxd-node compose up" publishes its ports on its host')
 
 
 @click.command()

@@ -106,6 +106,9 @@ def lacks(view: View, record: Forward, instances: Sequence[Expanded]) -> list[La
         return []
     if not record.targets:
         remedy = 'Publish a port on all addresses, or forward one with "lxc network forward"'
+        if len(instances) > 1:
+            command = f"lxd-node protect INSTANCE --address {record.listen_address}"
+            remedy += f". To lead all ports to one instance of the stack, run: {command}"
         return [Lack("instance", f"{record.description} publishes no port for a fixed address.", remedy)]
     if _overlays(view, record, instances):
         return []

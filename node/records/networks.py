@@ -294,6 +294,8 @@ def alias_error(network: Network | None, project: str, nic: Mapping[str, str]) -
 
 def dns_obstacle(network: Network | None, nic: Mapping[str, str]) -> str:
     """Return why the daemon gives a NIC no DNS names on its network, as the end of `alias_error`, or ""."""
+    if network is None and nic.get("network"):
+        return f'unless the NIC is on a managed bridge or an overlay. Create the network "{nic["network"]}" first'
     if network is None or network.type not in ("bridge", OVERLAY):
         return "unless the NIC is on a managed bridge or an overlay. Change its network, or unset the key"
     if nic.get("vlan", "") not in ("", "0", "1"):
