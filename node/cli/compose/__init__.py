@@ -4,6 +4,7 @@ They are clients of the public API. `files` reads the file, `translation` turns 
 with the project, and `executor` carries out the difference.
 """
 
+import json
 import queue
 import re
 import threading
@@ -20,7 +21,18 @@ from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.compose import executor, local_files, plan
 from lxdnode.node.cli.compose.files import Files
-from lxdnode.node.cli.compose.model import COPY, PULLED, SERVICE, Json, Options, Owner, Refused, Site, Stack
+from lxdnode.node.cli.compose.model import (
+    PULLED,
+    RESUME,
+    SERVICE,
+    Json,
+    Options,
+    Owner,
+    Refused,
+    Resumption,
+    Site,
+    Stack,
+)
 from lxdnode.node.cli.compose.plan import Step
 from lxdnode.node.cli.compose.project import Project
 from lxdnode.node.cli.compose.translation import translate
@@ -96,8 +108,14 @@ def up(
     named_users = [name for name, one in document["services"].items() if re.search("[^0-9:]", str(one.get("user", "")))]
     site = project.observe(named_users)
     was_protected = plan.is_protected(project.owner, site)
+    earlier = plan.resumption(project.owner, site)
+    if protect is None and earlier.is_protected and not was_protected:
+        _note('the stack was protected before "down", and is protected again. --no-protect prevents that')
+        protect = True
     if address is None:
-        address = plan.present_address(project.owner, site, document["services"])
+        address = plan.present_address(project.owner, site, document["services"]) or earlier.address
+        if address and not any(map(project.owner.owns, site.forwards)):
+            _note(f'the stack has the address {address}, so its ports are published there. --address "" prevents that')
     try:
         address = address and str(ip_address(address))
     except ValueError as error:
@@ -120,7 +138,7 @@ def up(
     _check_copies(stack, site)
     orphans = () if remove_orphans else plan.orphans(stack, site)
     for note in (*stack.notes, *(f"{name} is not in the file. --remove-orphans deletes it" for name in orphans)):
-        click.echo(escape_unprintable(f"Note: {note}"))
+        _note(note)
     unprotects = was_protected and not options.protect
     first = [f"unprotect stack {project.owner.stack}"] if unprotects else []
     last = [f"protect stack {project.owner.stack}"] if options.protect and not was_protected else []
@@ -137,10 +155,17 @@ def up(
     if not dry_run and (protect or (options.protect and not plan.is_protected(project.owner, site))):
         operation = protection.begin(project.client, project.owner.project, stack.services[0].instance, {})
         protection.finish(project.client, project.owner.project, operation)
+    for volume in () if dry_run else plan.data_volumes(project.owner, site):
+        if RESUME in volume["config"]:
+            project.set_volume_keys(site, volume, {RESUME: ""})
     for name in plan.unused_volumes(stack, site):
         pool = project.client.prefix + site.volumes[name]["pool"]
         command = f"lxc storage volume delete {pool} {name} --project {project.owner.project}"
-        click.echo(escape_unprintable(f'Note: no service mounts the volume {name}. "{command}" deletes its data'))
+        _note(f'no service mounts the volume {name}. "{command}" deletes its data')
+
+
+def _note(text: str) -> None:
+    click.echo(escape_unprintable(f"Note: {text}"))
 
 
 def _check_copies(stack: Stack, site: Site) -> None:
@@ -166,19 +191,33 @@ def _show_plan(steps: Sequence[Step | str]) -> None:
 @yes_option
 @_with_target
 def down(target: _Target, volumes: bool, yes: bool) -> None:
-    """Stop and delete the stack's instances, networks and external address. Its volumes are kept."""
+    """Stop and delete the stack's instances, networks and external address.
+
+    Its volumes are kept. The next "up" gives the stack the same protection and the same address again.
+    """
     owner = target.project.owner
     site = target.project.observe()
     steps = plan.down(owner, site, with_data=volumes, external=_external_volumes(target) if volumes else ())
     _show_plan(steps)
     if steps:
         confirm(target.project.client, f"Delete these from project {owner.project}?", yes, is_routine=True)
+    kept = [] if volumes else plan.data_volumes(owner, site)
+    services = [instance["config"].get(SERVICE) for instance in plan.owned_instances(owner, site).values()]
+    present = Resumption(plan.is_protected(owner, site), plan.present_address(owner, site, services))
+    for volume in kept if any(present) and not any(plan.resumption(owner, site)) else ():
+        target.project.set_volume_keys(site, volume, {RESUME: json.dumps(present)})
     executor.carry_out(steps, partial(executor.delete, target.project, site))
     if steps:
         report_change(f"Brought down {owner.stack}", owner.project)
-    kept = [name for name, one in site.volumes.items() if owner.owns(one) and COPY not in one["config"]]
-    if kept and not volumes:
-        click.echo(escape_unprintable(f"Kept the volumes {', '.join(sorted(kept))}. --volumes deletes them"))
+    if kept:
+        names = ", ".join(volume["name"] for volume in kept)
+        click.echo(escape_unprintable(f"Kept the volumes {names}. --volumes deletes them"))
+    elif any(present):
+        _note(f'no volume is left to remember the options of this stack. Pass "{present.options}" to the next "up"')
+    if others := ", ".join(sorted(plan.other_instances(owner, site))):
+        _note(f'the stack still has {others}, which "compose up" has not created. "lxc delete" deletes an instance')
+    for network, users in plan.networks_in_use(owner, site).items():
+        _note(f"the network {network} is kept, because it is still used by {', '.join(users)}")
 
 
 def _external_volumes(target: _Target) -> list[str]:
@@ -198,7 +237,7 @@ def ps(target: _Target, style: str) -> None:
     """List the stack's services, with their instances, their health, and where outside clients reach them."""
     site = target.project.observe()
     rows = [_row(site, instance) for instance in target.instances(site)]
-    in_cluster = ("location", "survives_failover") if site.member else ()
+    in_cluster = ("location", "ports_survive_failover") if site.member else ()
     show(rows, ("service", "instance", "status", "health", *in_cluster, "ports"), style)
 
 
@@ -216,7 +255,7 @@ def _row(site: Site, instance: Json) -> Json:
         "status": status,
         "health": state.get("health", {}).get("status", ""),
         "location": site.member and instance["location"],
-        "survives_failover": endpoint_cells(instance)["survives_failover"],
+        "ports_survive_failover": endpoint_cells(instance)["survives_failover"],
         "ports": [endpoint["description"] for endpoint in instance.get("endpoints", ())],
     }
 

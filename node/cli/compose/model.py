@@ -4,7 +4,7 @@ import hashlib
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from lxdnode.node.cli.application_spec import Devices
 from lxdnode.node.cli.client import ApiError
@@ -29,6 +29,8 @@ GRACE = "user.compose.stop_grace_period"
 """The seconds that a service gets to stop before it is killed."""
 ADDRESS = "user.compose.address"
 """The external address of an instance's ports. Unlike the forward, this key is in the instance's backups."""
+RESUME = "user.compose.resume"
+"""Set on the volumes that `down` keeps: the protection and address for the next `up`, as a JSON `Resumption`."""
 COPY = "user.compose.copy"
 """Set on a volume that is a read-only copy of local files, and so holds no data of its own."""
 SOURCE = "user.compose.source"
@@ -44,6 +46,18 @@ class Refused(ApiError):
     def __init__(self, problems: list[str]) -> None:
         self.problems = list(dict.fromkeys(problems))
         super().__init__("Cannot bring up the stack:" + "".join(f"\n  {problem}" for problem in self.problems))
+
+
+class Resumption(NamedTuple):
+    """What a stack had when it was brought down. `address` is its external address, or ""."""
+
+    is_protected: bool = False
+    address: str = ""
+
+    @property
+    def options(self) -> str:
+        """The options of `up` that give a stack the same."""
+        return " ".join(["--protect"] * self.is_protected + [f"--address {self.address}"] * bool(self.address))
 
 
 @dataclass(frozen=True)

@@ -6,8 +6,10 @@ plan has exactly the steps that are left.
 
 import json
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Literal
+from urllib.parse import unquote, urlsplit
 
 from lxdnode.drivers.config import is_true
 from lxdnode.node.cli.application_spec import Devices
@@ -19,11 +21,13 @@ from lxdnode.node.cli.compose.model import (
     KEYS,
     PENDING,
     PULLED,
+    RESUME,
     SERVICE,
     STACK,
     Json,
     Owner,
     Refused,
+    Resumption,
     Service,
     Site,
     Stack,
@@ -58,9 +62,43 @@ def owned_instances(owner: Owner, site: Site) -> dict[str, Json]:
     return {one["name"]: one for one in found}
 
 
+def other_instances(owner: Owner, site: Site) -> dict[str, Json]:
+    """Return the instances that are in a stack but did not come from its Compose file under this name, by name."""
+    in_stack = (found for found in site.instances.values() if found["config"].get(STACK) == owner.stack)
+    return {instance["name"]: instance for instance in in_stack if not owner.owns(instance)}
+
+
+def _is_from_protect(owner: Owner, site: Site, forward: Json) -> bool:
+    """Return whether a forward is the address that `lxd-node protect STACK --address` has given a stack."""
+    targets = {port.get("target_instance") for port in forward["ports"]}
+    is_bound = targets <= owned_instances(owner, site).keys() and "target_address" not in forward["config"]
+    return forward.get("description") == owner.stack and bool(targets) and is_bound
+
+
+def own_forwards(owner: Owner, site: Site) -> list[Json]:
+    """Return the forwards that `up` keeps in line with the file: its own, or else the first from `protect`."""
+    adopted = [forward for forward in site.forwards if _is_from_protect(owner, site, forward)]
+    return list(filter(owner.owns, site.forwards)) or adopted[:1]
+
+
+def data_volumes(owner: Owner, site: Site) -> list[Json]:
+    """Return the stack's volumes that `down` keeps, sorted by name."""
+    volumes = (volume for _name, volume in sorted(site.volumes.items()) if owner.owns(volume))
+    return [volume for volume in volumes if COPY not in volume["config"]]
+
+
+def resumption(owner: Owner, site: Site) -> Resumption:
+    """Return what `down` has noted on a stack's volumes, until an `up` has succeeded."""
+    for volume in data_volumes(owner, site):
+        with suppress(KeyError, TypeError, ValueError):
+            is_protected, address = json.loads(volume["config"][RESUME])
+            return Resumption(bool(is_protected), str(address))
+    return Resumption()
+
+
 def present_address(owner: Owner, site: Site, services: Collection[str]) -> str:
     """Return the external address that a stack has, or that its `services` had when they were backed up, or ""."""
-    forwarded = [one["listen_address"] for one in site.forwards if owner.owns(one)]
+    forwarded = [forward["listen_address"] for forward in own_forwards(owner, site)]
     configs = (one["config"] for one in owned_instances(owner, site).values())
     recorded = [config.get(ADDRESS) for config in configs if config.get(SERVICE) in services]
     return next(filter(None, forwarded + recorded), "")
@@ -142,11 +180,17 @@ def _conflicts(stack: Stack, site: Site) -> list[str]:
         for name in names:
             if name in present and not stack.owner.owns(present[name]):
                 problems.append(f'The {kind} "{name}" exists, and is not of this stack. Rename it, or use --name')
-    foreign = sorted(name for name, found in site.instances.items() if found["config"].get(STACK) == stack.owner.stack)
-    if foreign and not owned_instances(stack.owner, site):
+    foreign = other_instances(stack.owner, site)
+    # A second instance of such a service would take neither its DNS name nor its ports, but would write to its data.
+    renamed = {name: found["config"].get("user.compose.name") for name, found in foreign.items()}
+    missing = {service.instance for service in stack.services} - site.instances.keys()
+    renames = [f"lxc rename {name} {former}" for name, former in renamed.items() if former in missing]
+    if renames:
+        problems.append(f"An instance of a service has been renamed. Stop it, and run: {' && '.join(renames)}")
+    elif foreign and not owned_instances(stack.owner, site):
         problems.append(
-            f'A stack "{stack.owner.stack}" exists with {", ".join(foreign)}, and is not from a Compose file. Unset '
-            f"{STACK} there, or use --name"
+            f'A stack "{stack.owner.stack}" exists with {", ".join(sorted(foreign))}, and is not from a Compose '
+            f"file. Unset {STACK} there, or use --name"
         )
     if len(places := members(stack, site)) > 1:
         problems.append(
@@ -269,13 +313,14 @@ def _forward_steps(stack: Stack, site: Site) -> list[Step]:
     wanted = stack.forward
     present = None
     instances = owned_instances(stack.owner, site)
+    own = own_forwards(stack.owner, site)
     for forward in site.forwards:
         is_wanted = wanted and all(forward[key] == wanted[key] for key in ("network", "listen_address"))
         targets = {port.get("target_instance") for port in forward["ports"]}
-        is_from_protect = targets and targets <= instances.keys() and "target_address" not in forward["config"]
-        if is_wanted and (stack.owner.owns(forward) or is_from_protect):
+        leads_to_stack = targets and targets <= instances.keys() and "target_address" not in forward["config"]
+        if is_wanted and (forward in own or leads_to_stack):
             present = forward
-        elif stack.owner.owns(forward):
+        elif forward in own:
             steps.append(Step("delete", "forward", forward["listen_address"]))
     if wanted and (present is None or not stack.owner.owns(present) or _bound_ports(present) != wanted["ports"]):
         ports = ", ".join(f"{port['listen_port']}/{port['protocol']}" for port in wanted["ports"])
@@ -288,11 +333,31 @@ def _bound_ports(forward: Json) -> list[Json]:
     return [{key: value for key, value in port.items() if key != "target_address"} for port in forward["ports"]]
 
 
+def _all_forwards(owner: Owner, site: Site) -> list[Json]:
+    return [forward for forward in site.forwards if owner.owns(forward) or _is_from_protect(owner, site, forward)]
+
+
+def networks_in_use(owner: Owner, site: Site) -> dict[str, list[str]]:
+    """Return the names of the instances, profiles and forwards that keep each of a stack's networks, by network.
+
+    Deleting a network would delete the forwards that the user has added to it.
+    """
+    own = _all_forwards(owner, site)
+    instances = owned_instances(owner, site)
+    found = {}
+    for name, network in site.networks.items():
+        paths = (urlsplit(url).path.split("/") for url in network.get("used_by") or ())
+        users = [unquote(path[-1]) for path in paths if path[-2] == "profiles" or unquote(path[-1]) not in instances]
+        users += [other["listen_address"] for other in site.forwards if other["network"] == name and other not in own]
+        if users and owner.owns(network):
+            found[name] = users
+    return found
+
+
 def _cleanup(owner: Owner, site: Site, *, with_data: bool) -> list[Step]:
     volumes = (one for one in site.volumes.values() if owner.owns(one) and (with_data or COPY in one["config"]))
-    # Deleting a network would delete the forwards that the user has added to it.
-    shared = {one["network"] for one in site.forwards if not owner.owns(one)}
-    networks = (one for one in site.networks.values() if owner.owns(one) and one["name"] not in shared)
+    kept = networks_in_use(owner, site)
+    networks = (one for one in site.networks.values() if owner.owns(one) and one["name"] not in kept)
     return [
         *(Step("delete", "volume", one["name"]) for one in volumes),
         *(Step("delete", "network", one["name"]) for one in networks),
@@ -306,7 +371,7 @@ def down(owner: Owner, site: Site, *, with_data: bool, external: Collection[str]
     """
     site = replace(site, volumes={name: one for name, one in site.volumes.items() if name not in external})
     return [
-        *(Step("delete", "forward", one["listen_address"]) for one in site.forwards if owner.owns(one)),
+        *(Step("delete", "forward", forward["listen_address"]) for forward in _all_forwards(owner, site)),
         *(Step("delete", "instance", name) for name in owned_instances(owner, site)),
         *_cleanup(owner, site, with_data=with_data),
     ]

@@ -44,6 +44,12 @@ class Project:
         """Set keys of an instance. An empty value unsets a key."""
         self.client.request("PATCH", self.url("instances", instance), {"config": keys})
 
+    def set_volume_keys(self, site: Site, volume: Json, keys: Mapping[str, str]) -> None:
+        """Set keys of a custom volume of `site`. An empty value unsets a key."""
+        member = site.member and volume["location"]
+        url = self.url("storage-pools", volume["pool"], "volumes", "custom", volume["name"], target=member)
+        self.client.request("PATCH", url, {"config": keys})
+
     def stop(self, instance: Json) -> None:
         """Stop an instance as Docker does: by its stop signal, and by force after its grace period."""
         url = self.url("instances", instance["name"], "state")

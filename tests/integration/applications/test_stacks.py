@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness import failover, oci_images
-from tests.harness.compose import compose, write_stack
+from tests.harness.compose import compose, fetch, write_stack
 from tests.harness.daemons import LXD_NODE, ApiError, Cluster, Daemon, scaled_timeout, within
 from tests.harness.external_addresses import Neighbor, wait_status
 from tests.harness.registry import Registry
@@ -23,6 +23,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 def cluster(directory: Path, image: bytes) -> Iterator[Cluster]:
     with failover.failover_cluster(Cluster(directory / "c", 3, PREFIX + "S"), image, failover.PATIENT) as created:
         yield created
+
+
+@pytest.fixture(scope="module")
+def neighbor(cluster: Cluster) -> Neighbor:
+    return Neighbor(cluster)
 
 
 @pytest.fixture(scope="module")
@@ -143,9 +148,39 @@ def test_network_of_a_stack_is_closed_to_other_projects(cluster: Cluster) -> Non
     api.delete("/1.0/instances/proxy")
 
 
+def test_compose_keeps_what_protect_has_set_up_even_across_down(
+    cluster: Cluster, neighbor: Neighbor, shell_image: str, tmp_path: Path
+) -> None:
+    api = cluster[1]
+    address = f"{neighbor.host.address.rpartition('.')[0]}.201"
+
+    def up(port: int) -> Path:
+        web = {"image": shell_image, "init": True, "ports": [f"{port}:80"], "volumes": ["./site:/www"]}
+        path = write_stack(tmp_path / "news", {"services": {"web": web}}, {"site/index.html": "today"})
+        compose(api, path, "up")
+        return path
+
+    def check_serves(path: Path, port: int) -> None:
+        within(60, "the address answers", lambda: fetch(neighbor.host, f"{address}:{port}") == "today")
+        (row,) = json.loads(compose(api, path, "ps", "--format=json"))
+        assert (row["ports"], row["ports_survive_failover"]) == ([f"{address}:{port}->80/tcp"], True)
+
+    up(80)
+    api.command("protect", "news", f"--address={address}")
+    path = up(82)
+    check_serves(path, 82)
+    compose(api, path, "down")
+    check_serves(up(82), 82)
+    api.command("unprotect", "news", "--delete-address")
+    up(82)
+    assert not api.get("/1.0/cluster/failover") and not api.get("/1.0/cluster/addresses")
+    compose(api, path, "down", "--volumes")
+
+
 @pytest.mark.own_cluster
-def test_every_row_has_its_file_after_the_host_is_killed(cluster: Cluster, shell_image: str, tmp_path: Path) -> None:
-    neighbor = Neighbor(cluster)
+def test_every_row_has_its_file_after_the_host_is_killed(
+    cluster: Cluster, neighbor: Neighbor, shell_image: str, tmp_path: Path
+) -> None:
     address = f"{neighbor.host.address.rpartition('.')[0]}.200"
     path = write_stack(tmp_path / "shop", uploads.document(shell_image))
     compose(cluster[1], path, "up", "--protect", f"--address={address}")

@@ -422,6 +422,24 @@ def test_stack_with_parts_on_two_members_is_refused() -> None:
         plan.up(stack, brought_up(stack))
 
 
+def test_renamed_service_is_not_created_a_second_time() -> None:
+    stack = stack_of({"a": {}, "b": {}})
+    site = brought_up(stack)
+    instances = {"shop-a": site.instances["shop-a"], "new": site.instances["shop-b"] | {"name": "new"}}
+    with pytest.raises(Refused, match="lxc rename new shop-b"):
+        plan.up(stack, replace(site, instances=instances))
+
+
+def test_down_keeps_a_network_that_another_instance_uses() -> None:
+    site = brought_up(stack_of({"a": {}}))
+    name = OWNER.network_name("default")
+    for users, kept in ((["shop-a"], {}), (["shop-a", "look"], {name: ["look"]})):
+        network = site.networks[name] | {"used_by": [f"/1.0/instances/{user}?project=default" for user in users]}
+        used = replace(site, networks={name: network})
+        assert plan.networks_in_use(OWNER, used) == kept
+        assert ("delete network" in outline(plan.down(OWNER, used, with_data=False))) != bool(kept)
+
+
 def test_services_do_not_join_a_stack_that_someone_else_has_begun() -> None:
     stack = stack_of({"a": {}})
     other = {"name": "spy", "location": "m2", "config": {"stack.name": "shop"}, "devices": {}}
