@@ -131,6 +131,24 @@ def test_joining_or_leaving_needs_the_right_to_edit_the_whole_stack(cluster: Clu
     api.lxc("delete", "hr-db", "hr-web", "spy")
 
 
+def test_client_that_cannot_choose_a_member_imports_outside_the_stack(cluster: Cluster, tmp_path: Path) -> None:
+    api = cluster[1]
+    api.post("/1.0/projects", {"name": "fixed", "config": {"restricted": "true"}})
+    api.put("/1.0/profiles/default?project=fixed", {"devices": {"root": PROFILE["devices"]["root"]}})
+    api.patch("/1.0/projects/fixed", {"config": {"restricted.backups": "allow"}})
+    for name in ("db", "web"):
+        create(api, name, "crm", "project=fixed&target=m2")
+    archive = str(tmp_path / "db.tar.gz")
+    api.lxc("export", "db", archive, "--project=fixed")
+    api.lxc("delete", "db", "--project=fixed")
+    client = Client.generate(tmp_path / "client").trust(cluster.members, ["fixed"])
+    client.lxc(api, "remote", "add", "site", f"https://{api.address}", "--accept-certificate", "--project=fixed")
+    client.lxc(api, "import", "site:", archive)
+    imported = api.get("/1.0/instances/db?project=fixed")
+    assert (imported["location"], imported["config"].get("stack.name")) == ("m1", None)
+    api.lxc("delete", "db", "web", "--project=fixed")
+
+
 def test_network_of_a_stack_is_closed_to_other_projects(cluster: Cluster) -> None:
     api = cluster[1]
     api.post("/1.0/projects", {"name": "other", "config": {"features.profiles": "false"}})
