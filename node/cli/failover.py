@@ -47,7 +47,7 @@ def list_instances(directory: str | None, style: str) -> None:
     show(_without_stacks_in_groups(cells) if style == "table" else cells, _COLUMNS, style)
     bound = [f"{row['project']}/{row['name']}: {phrase}" for row in rows for phrase in row.get("bound_addresses", ())]
     if bound and style == "table":
-        click.echo("These addresses would not follow their instance. Those on an overlay network do:")
+        click.echo("These addresses would not follow their instance to another member:")
         for line in bound:
             click.echo(f"  {escape_unprintable(line)}")
     left = list({(copy["project"], copy["name"]): copy for row in rows for copy in row["diverged"]}.values())

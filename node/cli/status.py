@@ -79,6 +79,9 @@ def _print_services(services: list[dict[str, Any]]) -> None:
         return
     click.secho("SERVICES", bold=True)
     rows = [service | endpoint_cells(service) for service in services[:_MAX_SERVICES]]
+    for row in rows:
+        if not row.get("member_responds", True):
+            row["location"] += " (does not respond)"
     columns = ["name", "address", *(["location", "survives_failover"] if services[0]["location"] else [])]
     is_default = all(row["project"] == "default" for row in rows)
     show(rows, columns if is_default else ["project", *columns], "table")

@@ -54,13 +54,19 @@ class Protection(msgspec.Struct):
 
 
 class ReachedInstance(msgspec.Struct):
-    """An instance that should be running, and where clients outside of the cluster reach it. `stack` may be ""."""
+    """An instance that should be running, and where clients outside of the cluster reach it.
+
+    Attributes:
+        stack: The name of its stack, or "".
+        member_responds: If false, the instance may be down.
+    """
 
     name: str
     project: str
     stack: str
     location: str
     endpoints: list[Endpoint]
+    member_responds: bool = True
 
 
 class ClusterStatus(msgspec.Struct):
@@ -84,7 +90,7 @@ async def cluster_status(warnings: Warnings) -> ClusterStatus:
     node = warnings.daemon.node
     view = node.store.view()
     reports: dict[int, Report] = {}
-    services = None
+    services: list[ReachedInstance] | None = None
     unknown = Protection("Unknown", "Counting takes too long.")
     protection = {"Quorum": _quorum(node), "Failover": unknown, "Backups": unknown}
 
@@ -119,6 +125,9 @@ async def cluster_status(warnings: Warnings) -> ClusterStatus:
             unchecked[name] = f"{name} does not respond, and was not checked" + (instances and f". {instances}")
         elif pending := ", ".join(reports[member].pending):
             unchecked[name] = f'These checks have no result yet: {pending}. Run "lxd-node doctor --target {name}"'
+    silent = {name for member, name in members.items() if member not in reports}
+    for service in services or ():
+        service.member_responds = service.location not in silent
     if not member_db.is_clustered(view):
         findings = [msgspec.structs.replace(finding, members=[]) for finding in findings]
     return ClusterStatus(findings, unchecked, protection, services)

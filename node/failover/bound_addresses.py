@@ -29,9 +29,9 @@ def describe(view: View, instance: Expanded, members: Members) -> list[str]:
         overlay = view.get(NETWORKS, port.network)
         for service in (one for one in services(view) if one.network == overlay):
             if service.target_addresses & {port.ipv4, port.ipv6}:
-                status = Candidates(view, members).status(service)
-                if status.status in ("Unprotected", "Down"):
-                    found.append(f"the {service.type} {service.address} ({status.message})")
+                reason = Candidates(view, members).why_lost_with(service.address, instance.record.member)
+                if reason:
+                    found.append(f"the {service.type} {service.address} ({reason})")
     return found
 
 

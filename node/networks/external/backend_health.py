@@ -23,10 +23,26 @@ def backend_members(view: View, service: Service) -> set[int]:
     members = set()
     for address in service.target_addresses:
         port = port_addresses.holder(view, network, address)
-        status = view.get(STATUS, port.instance) if port else None
-        if port and status and status.volatile.get("volatile.last_state.power") == "RUNNING":
+        if port and _should_run(view, port.instance):
             members.add(port.member)
     return members
+
+
+def stopped_targets(view: View, service: Service) -> list[str]:
+    """Return the sorted names of the stopped instances to which an external address is bound."""
+    record = service.record
+    if not isinstance(record, Forward):
+        return []
+    targets = record.targets
+    bound = {
+        binding.instance: targets[key].instance for key, binding in record.bindings.items() if targets[key].address
+    }
+    return sorted(name for id, name in bound.items() if not _should_run(view, id))
+
+
+def _should_run(view: View, id: str) -> bool:
+    status = view.get(STATUS, id)
+    return status is not None and status.volatile.get("volatile.last_state.power") == "RUNNING"
 
 
 class Vacancy(NamedTuple):

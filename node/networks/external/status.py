@@ -10,7 +10,7 @@ import msgspec
 from lxdnode.node.members.db import hosts, name_of
 from lxdnode.node.members.members import Members
 from lxdnode.node.networks.external import db
-from lxdnode.node.networks.external.backend_health import backend_members, vacancy
+from lxdnode.node.networks.external.backend_health import backend_members, stopped_targets, vacancy
 from lxdnode.node.networks.external.decision import Paths, Situation, decide
 from lxdnode.node.records.external_addresses import REACH, Reach, Service, find_service, holding_of
 from lxdnode.node.records.members import Member, settings_of
@@ -29,7 +29,7 @@ class AddressStatus(msgspec.Struct):
         location: The member that holds the address, or "".
         interface: Where that member answers ARP or neighbour solicitations. If "", the address must be routed to it.
         status: `Protected` if it would fail over, `Unprotected` if it only works, `Moving` or `Down`.
-        message: Why it is not `Protected`, and which of its targets has no instance.
+        message: Why it is not `Protected`, and which of its targets has no instance or a stopped one.
         instances: The names of the instances to which it is bound.
     """
 
@@ -146,6 +146,15 @@ class Candidates:
         reasons = "; ".join(f"{name_of(self._view, member)} {reason}" for member, reason in obstacles.items())
         return f"no member can take it: {reasons or 'there is no other'}"
 
+    def why_lost_with(self, address: str, member: int) -> str:
+        """Return why an address could stay down after the failure of a member, or "".
+
+        An address that is down only because its backends are down works again as soon as they have failed over.
+        """
+        holder = holding_of(self._view, address).member
+        must_move = holder == member or holder not in self.reachable
+        return db.why_not_automatic(self._view) or (self.why_stuck(address) if must_move else "")
+
     def situation(self, address: str) -> Situation:
         """Return what every member knows of the facts that decide who holds an address."""
         holding = holding_of(self._view, address)
@@ -171,6 +180,9 @@ class Candidates:
         if status != "Down" and (vacant := vacancy(view, service)):
             status = "Down" if vacant.is_total else status
             message = f"it {vacant.message}" + (f"; {message}" if message and not vacant.is_total else "")
+        if stopped := stopped_targets(view, service):  # A user may stop an instance, so the status stays.
+            note = f"it leads to {', '.join(stopped)}, which {'are' if len(stopped) > 1 else 'is'} stopped"
+            message = f"{message}; {note}" if message else note
         targets = service.record.targets.values() if isinstance(service.record, Forward) else ()
         instances = sorted({target.instance for target in targets} - {""})
         return AddressStatus(*identity, location_of(view, address), reach.interface, status, message, instances)

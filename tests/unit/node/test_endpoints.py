@@ -5,7 +5,9 @@ import pytest
 
 from lxdnode.drivers.network.external.balancing import Backend, BalancedPort
 from lxdnode.drivers.network.forwards import Port
+from lxdnode.node.cli import status as status_command
 from lxdnode.node.cli.output import endpoint_cells
+from lxdnode.node.diagnostics.status import ReachedInstance
 from lxdnode.node.instances import endpoints
 from lxdnode.node.networks import forwards, load_balancers
 from lxdnode.node.records.external_addresses import LoadBalancer
@@ -101,3 +103,14 @@ def test_table_says_whether_all_ports_survive(given: str, verdict: object) -> No
         for type, _, ports in (word.partition(":") for word in given.split())
     ]
     assert endpoint_cells({"endpoints": msgspec.to_builtins(found)})["survives_failover"] == verdict
+
+
+def test_status_marks_a_service_whose_member_does_not_respond(capsys: pytest.CaptureFixture[str]) -> None:
+    reached = [endpoints.Endpoint("fixed", "192.0.2.1", survives_failover=True, description="192.0.2.1")]
+    services = [
+        ReachedInstance("shop", "default", "", "m1", reached),
+        ReachedInstance("wiki", "default", "", "m2", reached, member_responds=False),
+    ]
+    status_command._print_services(msgspec.to_builtins(services))
+    output = capsys.readouterr().out
+    assert "m2 (does not respond)" in output and output.count("does not respond") == 1
