@@ -68,7 +68,7 @@ async def show_status(request: ApiRequest) -> Response:
     view = await request.view()
     scan = request.services.offsite.coverages.scan(view, _own_projects(request))
     subjects = [
-        _render_coverage(view, one, request.caller.grants)
+        _render_coverage(view, one, request.caller.grants, is_admin=request.caller.is_admin)
         async for one in scan
         if _includes(request, one.subject.project, one.subject.kind)
     ]
@@ -522,9 +522,9 @@ def _render_volume(view: View, volume: VolumeRef, location: str) -> BackupVolume
     return BackupVolume(volume.id, volume.pool, volume.name, location)
 
 
-def _render_coverage(view: View, state: Coverage, grants: Grants) -> BackupSubject:
+def _render_coverage(view: View, state: Coverage, grants: Grants, *, is_admin: bool) -> BackupSubject:
     subject = state.subject
-    message = without_secrets(state.message)
+    message = without_secrets(state.message if is_admin else state.tenant_message(view))
     if state.output and shows_output(grants, subject.project):
         message += f": {state.output}"
     return BackupSubject(

@@ -371,6 +371,8 @@ def restore(
         click.echo(escape_unprintable(f"  {_describe(change)}"))
         for warning in change["warnings"]:
             click.echo(escape_unprintable(f"    Warning: {warning}"))
+        for note in change.get("notes", ()):
+            click.echo(escape_unprintable(f"    Note: {note}"))
     if dry_run:
         return
     is_risky = any(one["action"] == "overwrite" or one["used_by"] or one["warnings"] for one in plan)

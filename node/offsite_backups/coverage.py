@@ -16,6 +16,7 @@ from lxdnode.node.offsite_backups import catalog
 from lxdnode.node.offsite_backups.jobs import running_jobs
 from lxdnode.node.offsite_backups.targets import all_series, state_of
 from lxdnode.node.offsite_backups.waits import Waits
+from lxdnode.node.projects import restrictions
 from lxdnode.node.records import stacks
 from lxdnode.node.records.instances import INSTANCES, Instance, devices_of, expand, expanded_value, local_instances
 from lxdnode.node.records.lifecycle_events import url
@@ -33,6 +34,7 @@ from lxdnode.node.records.offsite_backups import (
 from lxdnode.node.records.projects import (
     VOLUMES_FEATURE,
     effective_project,
+    project_flag,
     project_id,
     project_names,
     project_setting,
@@ -56,6 +58,8 @@ _MAX_LATENESS = 12 * 3600.0
 """Seconds after which a backup is overdue, unless the next one is due earlier."""
 _WITH_DATA = ("created", "moving")
 """The phases in which an instance is backed up."""
+_NO_TARGET = 'There is no backup target. Run "lxd-node backup target add"'
+_NO_SCHEDULE = f'There is no schedule. Run "lxc config set {SCHEDULE} @daily"'
 _CLOCK_SKEW = 60.0
 """Seconds by which a recorded time may be ahead. A later one is from a wrong clock, and must not delay any work."""
 
@@ -155,6 +159,24 @@ class Coverage:
     def has_failed_test(self) -> bool:
         """Whether `message` tells of a failed restore test. The backups themselves have then succeeded."""
         return self.state == "Failed" and bool(self.series.test.error) and not self.series.backup.error
+
+    def tenant_message(self, view: View) -> str:
+        """Return `message` for a client that is no administrator, and so cannot change the settings of the server."""
+        subject = self.subject
+        flag = project_flag(subject.project)
+        if self.message == _NO_TARGET:
+            return "There is no backup target. Ask an administrator to add one"
+        if self.message != _NO_SCHEDULE:
+            return self.message
+        if subject.project and not restrictions.allows(view, subject.project, restrictions.BACKUPS):
+            command = f"lxc project set {subject.project} {restrictions.BACKUPS}=allow"
+            return f'This project may not schedule backups. Ask an administrator to run "{command}"'
+        advice = {
+            "instance": f'Run "lxd-node protect {subject.stack or subject.name}{flag}", or set {SCHEDULE}=@daily on '
+            + ("one of its instances" if subject.stack else "the instance"),
+            "volume": f'Run "lxc storage volume set {subject.pool} {subject.name} {SCHEDULE}=@daily{flag}"',
+        }
+        return f"There is no schedule. {advice.get(subject.kind, 'Ask an administrator to set one')}"
 
     @property
     def output(self) -> str:
@@ -358,8 +380,7 @@ class Coverages:
                 continue
             if not targets:
                 state: State = "Excluded" if is_never(subject.schedule) else "Unscheduled"
-                message = 'There is no backup target. Run "lxd-node backup target add"'
-                yield Coverage(subject, None, Series(), None, state, message, math.inf)
+                yield Coverage(subject, None, Series(), None, state, _NO_TARGET, math.inf)
             for id, target in targets.items():
                 series = subject.series(view, id)
                 key = msgspec.structs.replace(series, subject=subject.first).key
@@ -440,13 +461,13 @@ def _state(view: View, subject: Subject, series: Series, last: Backup | None, is
     if last and state_of(view, series.target).damage:
         return "Suspect", "The repository is damaged"
     if not subject.schedule:
-        return "Unscheduled", f'There is no schedule. Run "lxc config set {SCHEDULE} @daily"'
+        return "Unscheduled", _NO_SCHEDULE
     if is_paused(view):
         return "Pending", "Backups are paused until the disaster recovery is confirmed"
     if is_late:
         return "Overdue", "The scheduled backup has not run. Check that the object's member is online"
     if last is None:
-        return "Pending", "The first backup has not finished yet"
+        return "Pending", "No backup has finished since it was created or restored"
     if shortfall := _shortfall(subject, last):
         return "Pending", f'{shortfall}. Run "lxd-node backup run"'
     if subject.is_overruled:

@@ -15,6 +15,7 @@ from lxdnode.drivers.config import is_true
 from lxdnode.drivers.devices.disk import renamed_source
 from lxdnode.drivers.network import dns_aliases
 from lxdnode.drivers.storage import keys
+from lxdnode.drivers.storage.snapshot_keys import is_never
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NotFound, PreconditionFailed
 from lxdnode.node.exports import importer
 from lxdnode.node.instances import groups
@@ -28,9 +29,10 @@ from lxdnode.node.offsite_backups.manifest import Manifest, SavedInstance, Saved
 from lxdnode.node.offsite_backups.stack_networks import NetworkPlan
 from lxdnode.node.projects import limits
 from lxdnode.node.records import stacks
-from lxdnode.node.records.instance_keys import STACK
+from lxdnode.node.records.instance_keys import FAILOVER, STACK
 from lxdnode.node.records.instances import INSTANCES, Devices, Expanded, apply_profiles, expand
 from lxdnode.node.records.networks import network_project
+from lxdnode.node.records.offsite_backups import SCHEDULE
 from lxdnode.node.records.profiles import PROFILES
 from lxdnode.node.records.projects import PROFILES_FEATURE, VOLUMES_FEATURE, effective_project
 from lxdnode.node.records.storage import POOLS, Volume
@@ -54,6 +56,7 @@ class RestoreChange(msgspec.Struct, frozen=True):
         keeps_snapshot: What is overwritten is first saved as a snapshot that expires.
         warnings: Side effects that the client may not expect, as sentences.
         starts: The instance is started at the end.
+        notes: Further facts, as sentences. Unlike warnings, they need no confirmation.
     """
 
     action: Literal[Fate, "stop", "skip"]
@@ -67,6 +70,7 @@ class RestoreChange(msgspec.Struct, frozen=True):
     keeps_snapshot: bool = False
     warnings: list[str] = []
     starts: bool = False
+    notes: list[str] = []
 
 
 @dataclass(frozen=True)
@@ -175,6 +179,7 @@ class PlannedInstance:
         is_replaced: That instance exists.
         warnings: What it loses with its present configuration, and what it lacks to start.
         starts: It is started at the end.
+        notes: What a copy keeps of its original, although the client may not expect that.
     """
 
     saved: SavedInstance
@@ -183,6 +188,7 @@ class PlannedInstance:
     is_replaced: bool = False
     warnings: Sequence[str] = ()
     starts: bool = False
+    notes: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -220,10 +226,8 @@ class Plan:
         for instance in self.instances:
             fate: Fate = "overwrite" if instance.is_replaced else "create"
             spec = instance.spec
-            warnings = [*instance.warnings]
-            changes.append(
-                RestoreChange(fate, "instance", spec.project, spec.name, warnings=warnings, starts=instance.starts)
-            )
+            change = RestoreChange(fate, "instance", spec.project, spec.name, warnings=[*instance.warnings])
+            changes.append(msgspec.structs.replace(change, starts=instance.starts, notes=[*instance.notes]))
         for newcomer in self.newcomers:
             warnings = ["It has joined the stack since the backup. It keeps its data, and is left stopped"]
             changes.append(RestoreChange("stop", "instance", newcomer.project, newcomer.name, warnings=warnings))
@@ -255,7 +259,10 @@ def _network_changes(plan: NetworkPlan) -> list[RestoreChange]:
         *(RestoreChange("create", "network", project, network.name) for network in plan.created),
         *(RestoreChange("overwrite", "network", project, other.name, warnings=renumbered) for other in plan.renumbered),
         *(RestoreChange("create", "address", project, address) for address in new),
-        *(RestoreChange("attach", "address", project, address) for address in plan.existing),
+        *(
+            RestoreChange("attach", "address", project, address, warnings=plan.misdirected.get(address, []))
+            for address in dict.fromkeys([*plan.existing, *plan.misdirected])
+        ),
         *(
             RestoreChange("skip", "address", project, address, warnings=[reason])
             for address, reason in plan.unavailable.items()
@@ -295,6 +302,14 @@ def instance_warnings(present: Expanded, saved: SavedInstance, options: RestoreO
     """Return a plan's warning if the instance that it overwrites only has the name of the saved one."""
     is_expected = options.is_copy or is_same_instance(present, saved)
     return [] if is_expected else ["It is another instance than the one that was saved"]
+
+
+def kept_protection(config: Mapping[str, str]) -> list[str]:
+    """Return a plan's note if a copy with these settings of its own is replicated or backed up like its original."""
+    schedule = config.get(SCHEDULE, "")
+    kept = ["failover"] if is_true(config.get(FAILOVER)) else []
+    kept += [f"the backup schedule {schedule}"] if schedule and not is_never(schedule) else []
+    return [f"The copy keeps {' and '.join(kept)}, like its original"] if kept else []
 
 
 def check_overwritable(existing: Existing, options: RestoreOptions) -> None:
@@ -426,6 +441,8 @@ class Planner:
         in_order = sorted(self._manifest.instances, key=_start_order)
         instances = [self._instance(one, volumes, spared if one is named else []) for one in in_order]
         networks = self._plan_networks(instances)
+        if options.stack and not options.is_copy and networks.project:
+            networks = self._with_ports(networks, instances, [newcomer.id for newcomer in newcomers])
         instances = [self._with_network_warnings(instance, networks) for instance in instances]
         return Plan(volumes, instances, networks, bool(options.stack), newcomers)
 
@@ -489,6 +506,13 @@ class Planner:
             raise Forbidden("not authorized: the stack's networks must be created again: ask an administrator")
         return NetworkPlan()
 
+    def _with_ports(self, networks: NetworkPlan, instances: Sequence[PlannedInstance], new: list[str]) -> NetworkPlan:
+        """Give a stack's services their ports back. `new` has the IDs of the instances that have joined the stack."""
+        names = {instance.saved.own.name: instance.spec.name for instance in instances}
+        present = [*new, *(instance.id for instance in instances if instance.is_replaced)]
+        yielding = present if self._options.may_edit_networks else []
+        return stack_networks.with_ports_of_stack(self._view, networks, self._manifest, names, yielding, new)
+
     def _with_network_warnings(self, instance: PlannedInstance, networks: NetworkPlan) -> PlannedInstance:
         created = {network.name for network in networks.created}
         nics = {name: nic for name, nic in instance.spec.devices.items() if nic.get("network") not in created}
@@ -531,7 +555,8 @@ class Planner:
         if present := self._present.get(saved.id):
             warnings += instance_warnings(present, saved, self._options)
             return PlannedInstance(saved, spec, present.id, True, [*self._losses(present, spec), *warnings], starts)
-        return PlannedInstance(saved, spec, str(uuid.uuid4()), warnings=warnings, starts=starts)
+        notes = kept_protection(spec.config) if self._options.is_copy else []
+        return PlannedInstance(saved, spec, str(uuid.uuid4()), warnings=warnings, starts=starts, notes=notes)
 
     def _losses(self, present: Expanded, spec: InstanceSpec) -> list[str]:
         """Describe the volumes and the snapshot schedule that an instance loses with the saved configuration."""

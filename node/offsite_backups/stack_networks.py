@@ -1,10 +1,11 @@
 """Save the networks, ACLs and fixed addresses of stacks in their backups, and bring them back.
 
-A restore creates only what is missing, because what exists may have been changed on purpose. The exception is an
-overlay's subnet: files in the backup, such as /etc/hosts, have the addresses that the services had in it.
+A restore creates only what is missing, because what exists may have been changed on purpose. The restore of a
+whole stack makes two exceptions. An overlay gets its subnet back, because files in the backup, such as /etc/hosts, have
+addresses from it. A port that has passed to another instance of the stack returns to the service that had it.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
@@ -33,6 +34,7 @@ from lxdnode.node.records.networks import (
     MISSING,
     NETWORKS,
     NOUN,
+    OTHER_PORTS,
     OVERLAY,
     Acl,
     Forward,
@@ -61,6 +63,8 @@ class NetworkPlan(msgspec.Struct, frozen=True, kw_only=True):
         forwards: The fixed addresses to create, or the targets to add to those that exist.
         existing: The saved fixed addresses that still exist.
         unavailable: Why a saved fixed address is left out, by address.
+        yielding: The IDs of the instances that give saved ports back to the restored instances.
+        misdirected: A sentence for each port that will not lead to a restored instance, by address.
     """
 
     project: str = ""
@@ -70,6 +74,8 @@ class NetworkPlan(msgspec.Struct, frozen=True, kw_only=True):
     forwards: list[SavedForward] = []
     existing: list[str] = []
     unavailable: dict[str, str] = {}
+    yielding: list[str] = []
+    misdirected: dict[str, list[str]] = {}
 
 
 # Saving
@@ -170,6 +176,64 @@ def plan(
     )
 
 
+def with_ports_of_stack(
+    view: View,
+    planned: NetworkPlan,
+    manifest: Manifest,
+    names: Mapping[str, str],
+    yielding: Collection[str],
+    stopped: Collection[str],
+) -> NetworkPlan:
+    """Return the plan for a whole stack, in which the restored services get their ports back from the stack's others.
+
+    A port or a forward that has been removed since the backup returns only with a service that is created again.
+
+    Args:
+        names: The names of all restored instances, by their saved names.
+        yielding: The IDs of the stack's present instances, or none if the client may not change forwards.
+        stopped: The IDs of the instances that the restore leaves stopped, because they are not in the backup.
+    """
+    restored = {saved.record.listen_address: saved for saved in planned.forwards}
+    astray = {}
+    for id in stopped:
+        for _network, record in bound_forwards(view, id):
+            for key in (key for key, binding in record.bindings.items() if binding.instance == id):
+                astray[record.listen_address, key] = f"{record.targets[key].instance}, which is left stopped"
+    for saved in manifest.forwards:
+        address = saved.record.listen_address
+        network = find_network_id(view, saved.network, planned.project) or ""
+        present = view.get(FORWARDS, saved.record.key, network) or Forward()
+        returning = {}
+        for key, target in saved.record.targets.items():
+            name = names.get(target.instance)
+            now = present.targets.get(key)
+            if name is None or now is None or now.instance == name:
+                continue
+            if _is_replaceable(present, key, yielding):
+                returning[key] = Target(instance=name)
+                astray.pop((address, key), None)
+            else:
+                astray[address, key] = f"{now.instance or now.address}, and not to {name} as in the backup"
+        if returning:
+            others = restored[address].record.targets if address in restored else {}
+            restored[address] = SavedForward(saved.network, _with_only(saved.record, others | returning))
+    misdirected: dict[str, list[str]] = {}
+    for (address, key), text in sorted(astray.items()):
+        subject = "The address" if key == OTHER_PORTS else f"Port {key}"
+        misdirected.setdefault(address, []).append(f"{subject} still leads to {text}")
+    return msgspec.structs.replace(
+        planned, forwards=[*restored.values()], yielding=[*yielding], misdirected=misdirected
+    )
+
+
+def _is_replaceable(present: Forward, key: str, yielding: Collection[str]) -> bool:
+    """Return whether a restore may set a target of a forward: it has no instance, or one of the IDs in `yielding`."""
+    target = present.targets.get(key)
+    if target is None or target.instance.endswith(MISSING):
+        return True
+    return key in present.bindings and present.bindings[key].instance in yielding
+
+
 def _subnets(config: Mapping[str, str]) -> list[str]:
     return [config.get(key, "") for key in _SUBNET_KEYS]
 
@@ -219,16 +283,17 @@ def _renumber(tx: Tx, planned: NetworkPlan, member: int) -> list[str]:
     return ids
 
 
-def _add_forward(tx: Tx, project: str, saved: SavedForward) -> None:
-    """Create a forward, or add its entries to the one that exists. An entry that leads to an instance stays."""
+def add_forward(tx: Tx, planned: NetworkPlan, saved: SavedForward) -> None:
+    """Create a forward of a plan, or add its entries to the present forward as far as `_is_replaceable` allows."""
+    project = planned.project
     network = tx.get_by_name(NETWORKS, saved.network, project)[0]
     find_instance = partial(instance_db.find, tx, project)
     present = tx.get(FORWARDS, saved.record.key, network)
     if present is None:
         forwards.create(tx, network, saved.record, find_instance)
         return
-    working = {key: target for key, target in present.targets.items() if not target.instance.endswith(MISSING)}
-    added = {key: target for key, target in saved.record.targets.items() if key not in working}
+    targets = saved.record.targets
+    added = {key: target for key, target in targets.items() if _is_replaceable(present, key, planned.yielding)}
     if added:
         ports = {port.key: port for port in present.ports}
         ports |= {port.key: port for port in saved.record.ports if port.key in added}
@@ -299,7 +364,7 @@ class NetworkRestores:
         problems = []
         for saved in planned.forwards:
             try:
-                await self._commit(partial(_add_forward, project=planned.project, saved=saved), requestor)
+                await self._commit(partial(add_forward, planned=planned, saved=saved), requestor)
             except (AlreadyExists, Forbidden, Invalid, NotFound) as error:
                 problems.append(f"The address {saved.record.listen_address} is missing: {error_message(error)}")
         return problems

@@ -175,10 +175,11 @@ def test_restore_in_place_of_a_protected_stack_whose_services_have_changed(
     assert "Backed up stack tenant/blog with blog-db, blog-job, blog-web" in backup(api, "run", scope, "blog")
     chosen = f"--backup={backups_of(api, 'blog')[0]['id']}"
 
-    # The stack is made again, with other subnets, without its job, and with a new service.
+    # The stack is made again, with other subnets, without its job, and with a new service that has the port of `web`.
     compose(api, path, "down", scope, "--volumes")
     changed = json.loads(json.dumps(document))
     changed["services"]["cache"] = changed["services"].pop("job") | {"command": ["sleep", "600"], "init": True}
+    changed["services"]["cache"] |= {"ports": changed["services"]["web"].pop("ports"), "networks": ["default"]}
     del changed["services"]["db"]["depends_on"]
     compose(api, write_stack(path.parent, changed), "up", scope, f"--address={address}")
     api.lxc("profile", "set", scope, "default", "cluster.failover=true")

@@ -44,7 +44,7 @@ async def test_operation_and_status_hide_it_from_viewers(error: CommandFailed, r
     grants = Grants(in_projects={"shop": ENTITLEMENTS["project"][role].actions})
     caller = Caller(peer=Peer(kind="tls"), identity=Identity.parse("oidc:ann"), grants=grants)
     operation = {"class": "task", "metadata": {"output": error.output}, "resources": None, "err": str(error)}
-    status = offsite_backups._render_coverage(View(State()), failed(error), grants)
+    status = offsite_backups._render_coverage(View(State()), failed(error), grants, is_admin=True)
     for shown in (str(redact_operation(operation, "shop", "member:1", caller)), status.message):
         assert "status 1" in shown and (SECRET in shown) == is_shown
 

@@ -1,6 +1,8 @@
 """A forward that is bound to an instance follows that instance, and never leads to another."""
 
-from typing import Any
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, cast
 
 import pytest
 from msgspec import UNSET
@@ -8,10 +10,20 @@ from msgspec.structs import replace
 
 from lxdnode.drivers.network.external import balancing
 from lxdnode.node.errors import Invalid
+from lxdnode.node.failover import bound_addresses
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.members.members import Members
 from lxdnode.node.networks import forwards
-from lxdnode.node.records.external_addresses import fixed_addresses, holding_of
-from lxdnode.node.store.tables import REFS
+from lxdnode.node.networks.external import db as external_db
+from lxdnode.node.networks.external.status import Candidates
+from lxdnode.node.offsite_backups import stack_networks
+from lxdnode.node.offsite_backups.manifest import Manifest, SavedForward
+from lxdnode.node.offsite_backups.stack_networks import NetworkPlan
+from lxdnode.node.records.external_addresses import HOLDINGS, REACH, Reach, fixed_addresses, holding_of
+from lxdnode.node.records.instances import STATUS, expand
+from lxdnode.node.records.members import MEMBERS, Member
+from lxdnode.node.records.networks import Forward
+from lxdnode.node.store.tables import REFS, Tx
 from tests.harness.fakes.forward_db import ADDRESS, SQL, Site
 from tests.harness.fakes.overlay_db import nic
 
@@ -124,3 +136,76 @@ def test_deleted_forward_leaves_no_index_entries(site: Site) -> None:
     site.remove("web")
     site.transact(forwards.delete_external)
     assert [group for group in site.state.groups(REFS.name) if group.startswith("bound:")] == []
+
+
+@pytest.mark.parametrize(
+    ("holder", "is_in_stack", "is_created", "target", "warning"),
+    [
+        ("front", True, True, "db", ""),
+        ("front", True, False, "db", ""),
+        ("web", True, False, "db", ""),
+        ("db", True, False, "db", ""),
+        ("front", False, True, "front", "Port 5432/tcp still leads to front, and not to db as in the backup"),
+    ],
+)
+def test_restored_stack_gets_a_port_back_only_from_its_own_instances(
+    site: Site, holder: str, is_in_stack: bool, is_created: bool, target: str, warning: str
+) -> None:
+    saved = SavedForward("net", Forward(listen_address=ADDRESS, ports=[SQL]))
+    site.create("front")
+    site.put(ports=[replace(SQL, target_instance=holder)])
+    newcomers = ["front"] if is_in_stack else []
+    planned = stack_networks.with_ports_of_stack(
+        site.view,
+        NetworkPlan(project="default", forwards=[saved] if is_created else []),
+        Manifest(forwards=[saved]),
+        {"db": "db", "web": "web"},
+        ["db", "web", *newcomers],
+        newcomers,
+    )
+    for forward in planned.forwards:
+        site.transact(partial(stack_networks.add_forward, planned=planned, saved=forward))
+    assert site.forward.targets == {"default": ("10.0.0.2", "web"), "5432/tcp": (site.port(target).ipv4, target)}
+    assert planned.misdirected == ({ADDRESS: [warning]} if warning else {})
+
+
+def test_restore_of_a_stack_names_the_ports_of_instances_that_it_stops(site: Site) -> None:
+    planned = stack_networks.with_ports_of_stack(site.view, NetworkPlan(), Manifest(), {}, ["web", "db"], ["db"])
+    assert planned.misdirected == {ADDRESS: ["Port 5432/tcp still leads to db, which is left stopped"]}
+
+
+def add_members(tx: Tx) -> None:
+    """Add three members, of which the third holds `ADDRESS`. None of the others reaches the first, which has `web`."""
+    for number in (1, 2, 3):
+        member = Member(number=number, name=f"m{number}", phase="member")
+        reach = Reach(interface="eth0", gateway="answers", unreachable=(1,))
+        tx.put(MEMBERS, str(number), member)
+        tx.put(REACH, str(number), reach, ADDRESS)
+    tx.put(HOLDINGS, ADDRESS, replace(holding_of(tx, ADDRESS), member=3, applied=1))
+
+
+def members_of(site: Site, reachable: set[int]) -> Members:
+    """Make the site a cluster in which only `web` runs, and return its members."""
+    site.transact(add_members)
+    running = replace(expand(site.view, "web").status, volatile={"volatile.last_state.power": "RUNNING"})
+    site.transact(lambda tx: tx.put(STATUS, "web", running))
+    fake = SimpleNamespace(reachable=lambda: reachable, stopping=set, without_lease=set, has_quorum=lambda: True)
+    return cast(Members, fake)
+
+
+def test_address_names_its_stopped_targets(site: Site) -> None:
+    members = members_of(site, {2, 3})
+    assert Candidates(site.view, members).status(site.service).message.endswith("; it leads to db, which is stopped")
+
+
+@pytest.mark.parametrize(
+    ("reachable", "obstacle", "follows"),
+    [({2, 3}, "", True), ({2, 3}, "failover is off", False), (set(), "", False)],
+)
+def test_address_whose_backend_has_failed_would_still_follow(
+    site: Site, monkeypatch: pytest.MonkeyPatch, reachable: set[int], obstacle: str, follows: bool
+) -> None:
+    monkeypatch.setattr(external_db, "why_not_automatic", lambda _view: obstacle)
+    members = members_of(site, reachable)
+    assert Candidates(site.view, members).status(site.service).status == "Down"
+    assert bool(bound_addresses.describe(site.view, expand(site.view, "web"), members)) != follows

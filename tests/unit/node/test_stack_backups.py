@@ -7,7 +7,7 @@ import pytest
 
 from lxdnode.node.exports.format import BackupInstance
 from lxdnode.node.instances.db import InstanceSpec
-from lxdnode.node.offsite_backups import catalog, stack_copy
+from lxdnode.node.offsite_backups import catalog, coverage, stack_copy
 from lxdnode.node.offsite_backups.coverage import schedule_in_stack
 from lxdnode.node.offsite_backups.manifest import (
     Entry,
@@ -18,10 +18,12 @@ from lxdnode.node.offsite_backups.manifest import (
     SavedVolume,
 )
 from lxdnode.node.offsite_backups.recovery_plan import Planner
+from lxdnode.node.offsite_backups.restore_plan import kept_protection
 from lxdnode.node.records.instances import Devices
 from lxdnode.node.records.offsite_backups import TARGETS, Backup, InstanceRef, Series, Target, VolumeRef, listings
 from lxdnode.node.records.storage import Volume
 from tests.harness.fakes.db import FakeDatabase
+from tests.harness.fakes.overlay_db import Database
 
 
 @pytest.mark.parametrize(
@@ -124,3 +126,30 @@ def test_copy_shares_no_device(device: dict[str, str], expected: dict[str, str],
     spec, warnings = stack_copy.isolated(single, devices, saved_instance("shop-db", devices), "trial", {"own": "new"})
     assert (spec.devices["dev"], bool(warnings), spec.config["stack.name"]) == (expected, is_reported, "trial")
     assert spec.overlay_addresses == ({"dev": ["10.0.0.2"]} if expected.get("network") else {})
+
+
+@pytest.mark.parametrize(
+    ("failover", "schedule", "expected"),
+    [
+        ("true", "@daily", ["The copy keeps failover and the backup schedule @daily, like its original"]),
+        ("true", "@never", ["The copy keeps failover, like its original"]),
+        ("false", "", []),
+    ],
+)
+def test_plan_says_which_protection_a_copy_keeps(failover: str, schedule: str, expected: list[str]) -> None:
+    assert kept_protection({"cluster.failover": failover, "backups.schedule": schedule}) == expected
+
+
+@pytest.mark.parametrize(
+    ("subject", "advice"),
+    [
+        (coverage.Subject("instance", "1", "default", "shop-db", 1, "", stack="shop"), '"lxd-node protect shop"'),
+        (coverage.Subject("volume", "1", "default", "rows", 1, "", "fast"), "volume set fast rows backups.schedule="),
+        (coverage.Subject("image", "1", "default", "1", 1, ""), "Ask an administrator"),
+        (coverage.Subject("instance", "1", "p", "db", 1, ""), "lxc project set p restricted.backups=allow"),
+    ],
+)
+def test_tenant_is_not_advised_to_change_the_server(subject: coverage.Subject, advice: str) -> None:
+    view = Database().view
+    state, message = coverage._state(view, subject, Series(), None, False)
+    assert advice in coverage.Coverage(subject, Target(), Series(), None, state, message, 0).tenant_message(view)
