@@ -337,7 +337,7 @@ class Orphans:
         id = recovered.id if is_free and MARKER not in name else str(uuid.uuid4())
         spec = replace(importer.spec_from_backup(project, name, saved, ""), volume=keys, volume_description=description)
         if MARKER in name:
-            spec = instance_db.as_copy(spec)
+            spec = instance_db.as_copy(spec, own_disks=spec.devices)
         spec = instance_db.outside_moved_stack(tx, spec, self._node.member)[0]
         instance_db.reserve(tx, id, dataclasses.replace(spec, is_adopted=True), self._instances.host, "")
         instance_db.mark_created(tx, id)

@@ -206,7 +206,7 @@ async def restore(
         )
         instance = spec_from_backup(options.project, index.name, saved, pool if pool != index.pool else "")
         if options.name and options.name != index.name:
-            instance = instance_db.as_copy(replace(instance, name=options.name))
+            instance = instance_db.as_copy(replace(instance, name=options.name), own_disks=options.devices)
         instance = _with_overrides(view, instance, options)
         warnings: list[str] = []
         if options.is_member_fixed:

@@ -158,13 +158,26 @@ class InstanceSpec:
 
 
 def as_copy(
-    wanted: InstanceSpec, original: validation.LocalConfig | None = None, bridged: Collection[str] = ()
+    wanted: InstanceSpec,
+    original: validation.LocalConfig | None = None,
+    bridged: Collection[str] = (),
+    *,
+    own_disks: Collection[str] = (),
 ) -> InstanceSpec:
     """Return the specification of a second instance, which has nothing that identifies its original to others.
 
-    The arguments are those of `identity.remove`. A caller may add settings afterwards, such as the name of a new stack.
+    The copy of a stack's instance gets the custom volumes of the original read-only. A caller may add settings
+    afterwards, such as the name of a new stack.
+
+    Args:
+        original: See `identity.remove`, and likewise for `bridged`.
+        own_disks: The devices that the client has chosen, or that attach other volumes than those of the original.
     """
     config, devices = identity.remove(wanted.config, wanted.devices, original, bridged)
+    old_config, old_devices = original or (wanted.config, wanted.devices)
+    if old_config.get(STACK):
+        chosen = (name for name, device in wanted.devices.items() if device != old_devices.get(name))
+        devices = identity.with_read_only_volumes(devices, {*own_disks, *chosen})
     return replace(wanted, config=config, devices=devices, overlay_addresses={}, is_copy=True)
 
 
@@ -381,6 +394,8 @@ def update(
     profile_records = validation.find_profiles_for_update(tx, old.project, profiles)
     is_foreign = identity.is_foreign(tx.peek, old, config, is_restored=is_restored)
     chosen = identity.chosen_for_copy(tx.peek, config) if is_foreign and not is_restored else {}
+    if is_foreign and not is_restored and identity.comes_from_stack(old, config):
+        devices = identity.keep_present_volumes(old, devices)
     if is_foreign:
         bridged = [] if is_restored else identity.bridged_nics(tx, old.project, devices)
         config, devices = identity.keep_present(old, config, devices, bridged)
@@ -551,12 +566,18 @@ def restore_snapshot(tx: Tx, id: str, snapshot: str, host: Host, *, stateful: bo
     """
     record = snapshot_db.get(tx, id, snapshot)
     instance = snapshot_db.as_instance(tx, id, record)
+    present = expand(tx.peek, id)
+    devices = disks.reattached(tx.peek, present, record.devices, record.attached)
+    is_foreign = identity.is_foreign(tx.peek, present, instance.local, is_restored=True)
+    if is_foreign and identity.comes_from_stack(present, instance.local):  # The snapshot has come with a copy.
+        unchanged = [name for name, device in devices.items() if device == present.record.devices.get(name)]
+        devices = identity.with_read_only_volumes(devices, unchanged)
     update(
         tx,
         id,
         host,
         config=instance.local,
-        devices=disks.reattached(tx.peek, expand(tx.peek, id), record.devices, record.attached),
+        devices=devices,
         profiles=instance.profiles,
         is_restored=True,
         description=record.description,

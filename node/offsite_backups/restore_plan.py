@@ -675,7 +675,7 @@ class Planner:
             config, own_devices = identity.keep_present(replaced, spec.config, spec.devices)
             spec = replace(spec, config=config, devices=own_devices)
         elif not options.keep_addresses:  # A copy is a new member of its placement group.
-            spec = replace(as_copy(spec), is_restored=False)
+            spec = replace(as_copy(spec, own_disks=spec.devices), is_restored=False)
         profiles = [profile for _id, profile in find_profiles_for_create(view, spec.project, spec.profiles or [])]
         expanded = apply_profiles(profiles, {}, spec.devices)[1]
         pool = self._present[saved.id].record.pool if saved.id in self._present else self._pool(saved.pool)
@@ -689,6 +689,9 @@ class Planner:
             for name, disk in saved.disks_of(volume.saved).items():
                 if present.get(name) != (volume.pool, volume.record.name):
                     devices[name] = disk | {"pool": volume.pool, "source": renamed_source(disk, volume.record.name)}
+                is_original = volume.fate == "attach" and volume.id == volume.saved.id
+                if is_original and saved.stack and not options.keep_addresses:
+                    devices |= identity.with_read_only_volumes({name: devices.get(name, disk)})
         return replace(spec, devices=devices)
 
 

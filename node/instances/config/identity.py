@@ -11,6 +11,7 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from lxdnode.drivers.config import split_list, without_empty
+from lxdnode.drivers.devices.disk import attaches_volume
 from lxdnode.drivers.network import dns_aliases
 from lxdnode.drivers.network.allocation import NONE
 from lxdnode.node.instances.config.volatile import PREFIX, UUID
@@ -86,6 +87,29 @@ def keep_present(
         if all(device.get(key) == old.get(key) for key in ("type", "nictype", "network", "parent")):
             device.update(_of_nic(old, is_bridged=False) | _of_nic(device, is_bridged=False))
     return own, local
+
+
+def with_read_only_volumes(devices: _Devices, writable: Collection[str] = ()) -> Devices:
+    """Return the devices for a copy of a stack's instance, with its custom volumes read-only.
+
+    The copy would otherwise run a second database server on the live files. The devices in `writable` stay as they are.
+    """
+    return {
+        name: {**device, "readonly": "true"} if attaches_volume(device) and name not in writable else dict(device)
+        for name, device in devices.items()
+    }
+
+
+def comes_from_stack(present: Expanded, config: Mapping[str, str]) -> bool:
+    """Return whether a foreign configuration (see `is_foreign`) is from a stack to which `present` does not belong."""
+    return config.get(STACK, "") not in ("", present.local.get(STACK))
+
+
+def keep_present_volumes(present: Expanded, devices: _Devices) -> Devices:
+    """Return the devices for a refreshed copy of a stack's instance. Its disks stay, and new ones are read-only."""
+    own = present.record.devices
+    kept = {name: dict(own[name]) for name, device in devices.items() if attaches_volume(device) and name in own}
+    return with_read_only_volumes(devices) | kept
 
 
 def without_generated(config: Mapping[str, str]) -> Config:

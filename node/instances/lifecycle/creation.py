@@ -245,7 +245,9 @@ def _without_identity(
         original = (origin.config | (volatile.split(request.config)[1] if source_uuid else {}), origin.devices)
     elif not request.source.refresh and identity.without_generated(request.config) != request.config:
         return wanted
-    copy = db.as_copy(wanted, original, identity.bridged_nics(view, wanted.project, wanted.devices))
+    bridged = identity.bridged_nics(view, wanted.project, wanted.devices)
+    # The volumes of an original on another server are not here.
+    copy = db.as_copy(wanted, original, bridged, own_disks=() if original else wanted.devices)
     return replace(copy, refreshed_from=source_uuid if request.source.refresh else "")
 
 

@@ -1,5 +1,6 @@
 """A second instance inherits nothing that identifies its original, and a restore leaves the protection as it is."""
 
+from functools import partial
 from typing import Any, cast
 
 import msgspec
@@ -15,7 +16,10 @@ from lxdnode.node.profiles import db as profile_db
 from lxdnode.node.records.instances import SNAPSHOTS, expand
 from lxdnode.node.records.networks import FORWARDS, Forward
 from lxdnode.node.records.profiles import Profile
+from lxdnode.node.records.storage import Pool, Volume
 from lxdnode.node.state import Node
+from lxdnode.node.storage import volumes_db
+from lxdnode.node.store.tables import Tx
 from tests.harness.fakes.container_db import HOST
 from tests.harness.fakes.overlay_db import Database, nic
 
@@ -196,3 +200,58 @@ def test_restore_keeps_the_nic_of_a_fixed_address(db: Database, has_forward: boo
         db.transact(lambda tx: tx.put(FORWARDS, forward.key, forward, db.net))
     db.restore("b")
     assert expand(db.view, "b").record.devices == (nic() if has_forward else {})
+
+
+ROWS = {"type": "disk", "pool": "default", "source": "rows", "path": "/data"}
+READ_ONLY = ROWS | {"readonly": "true"}
+
+
+@pytest.fixture
+def with_volume(db: Database) -> Database:
+    """The database of `db`, in which `a` and the instance `single` without a stack attach the volume `rows`."""
+    for name in ("rows", "own"):
+        db.transact(partial(add_volume, name=name))
+    db.update("a", devices={"data": ROWS})
+    db.create("single", devices={"data": ROWS})
+    return db
+
+
+def add_volume(tx: Tx, name: str) -> None:
+    volumes_db.reserve(tx, "p1", Pool(name="default", driver="dir", phase="created"), Volume(name=name, member=1), name)
+    volumes_db.mark_created(tx, "p1", name)
+
+
+@pytest.mark.parametrize(
+    ("source", "sent", "expected"),
+    [
+        ("a", None, READ_ONLY),
+        ("a", ROWS, READ_ONLY),
+        ("a", ROWS | {"source": "own"}, ROWS | {"source": "own"}),
+        ("a", ROWS | {"readonly": "false"}, ROWS | {"readonly": "false"}),
+        ("single", ROWS, ROWS),
+    ],
+)
+def test_copy_cannot_write_to_the_volumes_of_a_stack(
+    with_volume: Database, source: str, sent: dict[str, str] | None, expected: dict[str, str]
+) -> None:
+    request(with_volume, "b", {"type": "copy", "source": source}, devices={"data": sent} if sent else {})
+    assert expand(with_volume.view, "b").devices["data"] == expected
+
+
+@pytest.mark.parametrize("disk", [None, READ_ONLY, ROWS, ROWS | {"source": "own"}])
+def test_refresh_keeps_the_disks_of_a_copy(with_volume: Database, disk: dict[str, str] | None) -> None:
+    original = expand(with_volume.view, "a")
+    request(with_volume, "b", {"type": "copy", "source": "a"})
+    with_volume.update("b", devices={"data": disk} if disk else {})
+    with_volume.update("b", config=original.local, devices=original.record.devices)
+    assert expand(with_volume.view, "b").devices["data"] == (disk or READ_ONLY)
+
+
+def test_snapshot_that_came_with_a_copy_leaves_the_volume_read_only(with_volume: Database) -> None:
+    with_volume.snapshot("a")
+    snapshot = with_volume.view.get(SNAPSHOTS, "saved", "a")
+    request(with_volume, "b", {"type": "copy", "source": "a"})
+    with_volume.transact(lambda tx: tx.put(SNAPSHOTS, "saved", snapshot, "b"))
+    for name, expected in (("a", ROWS), ("b", READ_ONLY)):
+        with_volume.restore(name)
+        assert expand(with_volume.view, name).devices["data"] == expected

@@ -97,7 +97,7 @@ def guest_directory(device: str) -> str:
 def write(g: Generator) -> Operation:
     """Add or remove a marker from inside the guest, which first lists the names and owners that it sees."""
     one = g.instance(lambda one: one.is_running and not g.model.missing_disks(one))
-    device = g.one_of(["", *sorted(one.disks) * 2])
+    device = g.one_of(["", *sorted(one.disks.keys() - one.read_only) * 2])
     names = visible(*mounted_at(g.model, one, device))
     removes = len(names) > 2 and g.chance(0.4)
     name = g.one_of(names) if removes else f"m{g.number()}"

@@ -111,6 +111,7 @@ class Item:
             it has replaced. In an observation, those that its NICs have.
         moves: How often a volume was moved without an instance. For backups, it is a new volume after each.
         unmodelled: The names of its snapshots with an `_UNMODELLED` prefix that the model has not asked for.
+        read_only: The names of the read-only `disks`, which a copy of a stack's instance has. They are adopted too.
         disks: Like `config`, `has_profile` and `unmodelled`, these are not compared but adopted from the cluster after
             each step. The disks and the configuration include those of the profiles.
         has_profile: It uses the profile `PROFILE`.
@@ -135,6 +136,7 @@ class Item:
     moves: int = 0
     unmodelled: frozenset[str] = frozenset()
     disks: dict[str, Disk] = field(default_factory=dict)
+    read_only: frozenset[str] = frozenset()
     config: Mapping[str, str] = field(default_factory=dict)
     has_profile: bool = False
     former: Markers = field(default=frozenset(), compare=False)
@@ -204,6 +206,7 @@ class Item:
         if not all(name in seen.snapshots and seen.snapshots[name].data in (None, named[name].data) for name in named):
             return None
         result.snapshots = {name: Snapshot(one.data, seen.snapshots[name].disks) for name, one in named.items()}
+        result.read_only = seen.read_only
         return replace(result, disks=dict(seen.disks), config=seen.config, has_profile=seen.has_profile)
 
     def rolled_back(self, seen: "Item") -> "Item":

@@ -192,6 +192,7 @@ def _instances(api: Daemon) -> Iterator[Item]:
             stack=one.get("stack", ""),
             aliases=frozenset(filter(None, (device.get(ALIASES) for device in one["expanded_devices"].values()))),
             disks=_disks(one["expanded_devices"]),
+            read_only=frozenset(name for name, device in one["expanded_devices"].items() if device.get("readonly")),
             config=one["expanded_config"],
             has_profile=PROFILE in one["profiles"],
         )
