@@ -23,6 +23,7 @@ test.each([
   ["no_backup_target", "", "add-target"],
   ["certificate_expiry", "/1.0/certificates/abc", "remove-certificate"],
   ["certificate_expiry", "", undefined],
+  ["diverged_data", "/1.0/diverged-data/shop-diverged-1?project=shop", "open-diverged-data"],
   ["constructor", "", undefined],
 ])("%s of %s has the remedy %s", (code, entity_url, remedy) => {
   expect(remedyOf({ code, entity_url })).toBe(remedy);

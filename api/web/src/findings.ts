@@ -82,6 +82,7 @@ const REMEDIES = {
   member_offline: ["remove-member", "members"],
   certificate_expiry: ["remove-certificate", "certificates"],
   trash_takes_space: ["open-trash", "storage-pools"],
+  diverged_data: ["open-diverged-data", "diverged-data"],
 } as const;
 
 export function remedyOf({ code, entity_url }: Pick<Finding, "code" | "entity_url">) {

@@ -117,7 +117,7 @@ def test_launch_takes_at_most_twelve_steps_and_protection_five(ui: Ui, api: Daem
     expect(ui.button("Switch it on")).to_have_count(0)
     failover.set_threshold(api, failover.PATIENT)
     assert ui.accessibility_violations() == []
-    ui.button("Save").click()
+    ui.button("Protect").click()
     fact(ui, "Failover", "Protected")
     fact(ui, "Last backup to far", "OK")
     assert ui.page.evaluate("steps.size") <= 5
@@ -146,6 +146,7 @@ def test_application_gets_a_volume_a_port_and_a_fixed_address(
     fact(ui, "Failover", "Protected")
     fact(ui, "Fixed address", address)
     within(30, "the address answers", lambda: fetch(neighbor.host, f"{address}:8080") == "shell")
+    expect(ui.button("Protect app").or_(ui.button("Add fixed address"))).to_have_count(0)
     ui.button("Unprotect app").click()
     ui.field(f"Also delete the fixed address {address}").check()
     assert ui.accessibility_violations() == []
@@ -154,6 +155,30 @@ def test_application_gets_a_volume_a_port_and_a_fixed_address(
     assert api.get("/1.0/networks/apps/forwards") == []
     ui.confirm("Edit variables", {"Variable": "B"})
     assert {"environment.A", "environment.B"} & api.get("/1.0/instances/app")["config"].keys() == {"environment.B"}
+
+
+def test_protected_stack_gets_a_fixed_address_that_the_lists_show(ui: Ui, api: Daemon, neighbor: Neighbor) -> None:
+    address = f"{neighbor.host.address.rpartition('.')[0]}.201"
+    endpoint = f"{address}:8080->80/tcp"
+    api.post("/1.0/networks", {"name": "shop", "type": "overlay"})
+    devices = {
+        "eth0": {"type": "nic", "network": "shop"},
+        "http": {"type": "proxy", "listen": "tcp:0.0.0.0:8080", "connect": "tcp:127.0.0.1:80"},
+    }
+    create(api, "default", "shop-web", config={"stack.name": "shop"}, devices=devices)
+    ui.go("/home")
+    ui.confirm("Protect shop-web")
+    expect(ui.button("Protect shop-web")).to_have_count(0)
+    ui.follow("shop-web")
+    fact(ui, "Last backup to far", "OK")
+    ui.confirm("Add fixed address", {"Fixed address": address})
+    fact(ui, "Reached at", endpoint)
+    ui.see(f"Published on a fixed address: {endpoint}")
+
+    ui.go("/instances")
+    rows = ui.page.get_by_role("table", name="instances").get_by_role("row")
+    expect(rows).to_contain_text(["Reached at", "Stack shop", endpoint])
+    api.delete("/1.0/instances/shop-web/protection?addresses=true")
 
 
 def test_failed_launch_leaves_nothing_and_is_corrected(ui: Ui, api: Daemon) -> None:
@@ -297,7 +322,7 @@ def test_tenant_is_offered_only_what_its_project_permits(browser: Browser, api: 
         launch(ui, "mine")
         ui.button("Protect mine").click()
         ui.see("This project may not schedule backups")
-        ui.button("Save").click()
+        ui.button("Protect").click()
         fact(ui, "Failover", "Protected")
         assert ui.take_errors(r"status of 503.*/(state|usage-history)") == []
 
@@ -314,7 +339,7 @@ def test_instances_that_share_a_volume_are_protected_together(ui: Ui, api: Daemo
     ui.button("Protect a").click()
     ui.see("It shares volumes with b")
     assert ui.accessibility_violations() == []
-    ui.button("Save").click()
+    ui.button("Protect").click()
     fact(ui, "Failover", "Protected")
     assert (keys("cluster.failover"), keys("backups.schedule")) == (["true"] * 2, ["@daily"] * 2)
     fact(ui, "Last backup to far", "OK")

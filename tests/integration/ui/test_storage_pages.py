@@ -277,9 +277,12 @@ def test_restore_dialog_offers_the_whole_stack(
 
     ui.go("/instances/shop-web/backups")
     dialog = ui.page.get_by_role("dialog")
+    expect(ui.button(f"Delete backup {id} of instance shop-web")).to_be_in_viewport(ratio=1)
     ui.button(f"Restore backup {id} of instance shop-web").click()
-    expect(dialog).to_contain_text("This restores shop-db, shop-web from one moment")
+    expect(ui.field("New name")).to_have_value("shop-copy")
+    expect(dialog).to_contain_text("The copy gets no fixed address")
     ui.fill({"How": "replace"}, dialog)
+    expect(dialog).to_contain_text("This restores shop-db, shop-web from one moment")
     check(ui)
     dialog.get_by_role("button").last.click()
     expect(dialog.get_by_role("listitem")).to_contain_text([f"Overwrite instance {name}" for name in names])

@@ -1,5 +1,6 @@
 /** The writes that failovers have left on the old members of instances. */
 
+import { useLocation } from "react-router-dom";
 import { call, query } from "../api/client";
 import { useApi } from "../api/live";
 import type { DataCopy } from "../api/types";
@@ -10,6 +11,8 @@ import { Section } from "../components/basics";
 import * as format from "../format";
 
 const REFRESH_SECONDS = 10;
+
+const scrollTo = (element: HTMLElement | null) => void element?.scrollIntoView({ block: "center" });
 
 function period({ since, until }: DataCopy): string {
   return `Writes ${since ? `from ${format.time(since)} ` : ""}until ${format.time(until)}`;
@@ -49,10 +52,13 @@ function Actions({ copy }: { copy: DataCopy }) {
 /** The diverged data of all projects that the user may see. Without any, nothing is shown. */
 export function DivergedData() {
   const copies = useApi<DataCopy[]>(query(urls.divergedData.all, { "all-projects": "true" }), REFRESH_SECONDS).data;
+  const isLinked = useLocation().hash === "#diverged-data";
   if (!copies?.length) return null;
   return (
     <Section title="Diverged data">
-      <p>These instances lack writes from before a failover. Open the data as stopped instances to read their files.</p>
+      <p ref={isLinked ? scrollTo : undefined}>
+        These instances lack writes from before a failover. Open the data as stopped instances to read their files.
+      </p>
       <Table
         label="copies"
         rows={copies}

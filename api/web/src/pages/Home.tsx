@@ -196,6 +196,7 @@ function AllInstances({ instances }: { instances: Instance[] }) {
           backupColumn,
         ]}
         actions={(row) =>
+          !wantsFailover(row) &&
           onInstance("can_edit", row.name, row.project) && (
             <InProject project={row.project}>
               <Protect instance={row} />

@@ -120,7 +120,16 @@ export function Endpoints({ instance, state, limit }: { instance: Instance; stat
     return internal.length > 0 && <small className="subtitle">Only internal: {internal.join(", ")}</small>;
   return endpoints.slice(0, limit).map(({ text, type, survives_failover }) => (
     <div key={text}>
-      {text}
+      {/* A browser would break the line after the arrow's hyphen. */}
+      {text.split(/(->.)/).map((part, index) =>
+        index % 2 ? (
+          <span key={index} className="figure">
+            {part}
+          </span>
+        ) : (
+          part
+        ),
+      )}
       {type === "local" && <small className="subtitle">Only from its own host</small>}
       {type !== "local" && isClustered && (
         <small className="subtitle">{survives_failover ? "Survives a failover" : "Lost if its member fails"}</small>

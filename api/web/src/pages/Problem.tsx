@@ -93,6 +93,12 @@ function Remedy({ finding }: { finding: Finding }) {
           Open the trash
         </Link>
       );
+    case "open-diverged-data":
+      return (
+        <Link className="button" to="/cluster#diverged-data">
+          Open or discard
+        </Link>
+      );
   }
 }
 

@@ -8,6 +8,7 @@ import type {
   BackupStatus,
   BackupSubject,
   DirectoryEntry,
+  Instance,
   Named,
   OffsiteBackup,
   Operation,
@@ -27,7 +28,6 @@ import { FileBrowser } from "./files";
 /** Seconds between readings of the status. A backup becomes overdue without an event. */
 const SAMPLE = 30;
 const SCHEDULE = "backups.schedule";
-const GROUP: Column<OffsiteBackup> = { title: "Together with", text: (row) => row.group.join(", "), minor: true };
 const STACK: Column<{ stack: string }> = { title: "Stack", text: (row) => row.stack };
 const URGENCY = ["Failed", "Suspect", "Overdue", "Unscheduled", "Pending", "OK", "Excluded"];
 const NEEDS_ATTENTION = URGENCY.slice(0, 4);
@@ -269,6 +269,9 @@ function Status({ isAll = false, only }: { isAll?: boolean; only?: (row: Subject
 const backupUrl = (row: OffsiteBackup, url: (id: string) => string, target?: string) =>
   query(url(row.id), { project: projectOf(row), target });
 const titleOf = (row: OffsiteBackup) => `${row.id} of ${nameOf(row)}`;
+/** Say what else is in the same backup. */
+const companionsOf = ({ stack, group }: OffsiteBackup) =>
+  stack ? `Stack ${stack}` : group.length ? `Together with ${group.join(", ")}` : "";
 
 function Stored({
   isAll = false,
@@ -292,12 +295,19 @@ function Stored({
           searchable={!only}
           empty={<Empty title="No backups yet">A backup appears here when it is complete.</Empty>}
           columns={[
-            { title: "Object", text: nameOf },
-            ...(backups.some((row) => row.stack) ? [STACK] : []),
+            {
+              title: "Object",
+              text: (row) => `${nameOf(row)} ${companionsOf(row)}`,
+              render: (row) => (
+                <>
+                  {nameOf(row)}
+                  <small className="subtitle">{companionsOf(row)}</small>
+                </>
+              ),
+            },
             ...(isAll ? [PROJECT] : []),
             { title: "Taken", render: (row) => format.time(row.created_at) },
             { title: "Status", text: (row) => row.status, render: (row) => <Badge>{row.status}</Badge> },
-            ...(backups.some((row) => row.group.length) ? [GROUP] : []),
             { title: "Target", text: (row) => row.target, minor: true },
             { title: "Size", render: (row) => <span className="figure">{format.bytes(row.size)}</span>, minor: true },
             {
@@ -531,9 +541,28 @@ function Restore({ backup }: { backup: OffsiteBackup }) {
   );
 }
 
+/** Return `name`, or a name for a copy if an instance or a stack has that name. */
+function freeName(name: string, instances: Instance[]): string {
+  const taken = new Set(instances.flatMap((instance) => [instance.name, instance.stack]));
+  let free = name;
+  for (let number = 1; taken.has(free); number++) free = `${name}-copy${number > 1 ? number : ""}`;
+  return free;
+}
+
+/** Say what the restore of a whole stack does. Under another name or in another project, the stack is a copy. */
+function describeStackRestore(backup: OffsiteBackup, isInPlace: boolean, isCopy: boolean): string {
+  const services = `${[backup.name, ...backup.group].sort().join(", ")} from one moment`;
+  if (isCopy)
+    return `This makes a copy of ${services}, with networks of its own. The copy gets no fixed address and no published ports, and the original is not changed.`;
+  return isInPlace
+    ? `This restores ${services}. The stack keeps its present protection, backup schedule and fixed address.`
+    : `This creates ${services} again, with the stack's networks, and with its fixed address if that is still available.`;
+}
+
 function RestoreFields({ backup }: { backup: OffsiteBackup }) {
   const [mode, setMode] = useState("new");
   const [what, setWhat] = useState(backup.stack ? WHOLE_STACK : "");
+  const [project, setProject] = useState("");
   const [typedName, setName] = useState<string>();
   const isStack = what === WHOLE_STACK;
   const volume = isStack ? "" : what;
@@ -546,7 +575,13 @@ function RestoreFields({ backup }: { backup: OffsiteBackup }) {
   const volumes = volumesOf(backup);
   const noun = isStack ? "stack" : volume ? "volume" : backup.kind;
   const saved = isStack ? backup.stack : volume ? volume.slice(volume.indexOf("/") + 1) : backup.name;
-  const name = typedName ?? saved;
+  const isOfInstances = backup.kind === "instance" && !volume;
+  const mayList = isOfInstances && may("view", "instances", projectOf(backup));
+  const listUrl = query(urls.instances.all, { recursion: 1, project: projectOf(backup) });
+  const instances = useApi<Instance[]>(mayList ? listUrl : null).data ?? [];
+  const exists = instances.some((instance) => (isStack ? instance.stack : instance.name) === saved);
+  const name = typedName ?? (mode === "new" && exists ? freeName(saved, instances) : saved);
+  const isCopy = name !== saved || (mode === "new" && !["", projectOf(backup)].includes(project));
   const wholes: [string, string][] = backup.stack
     ? [
         [WHOLE_STACK, `The whole stack ${backup.stack}`],
@@ -570,11 +605,9 @@ function RestoreFields({ backup }: { backup: OffsiteBackup }) {
       )}
       {backup.stack && (
         <p>
-          {!isStack
-            ? "The other services of the stack keep their present data."
-            : name === saved
-              ? `This restores ${[backup.name, ...backup.group].sort().join(", ")} from one moment, with the stack's networks and its address.`
-              : "This makes a copy with networks of its own. It gets no address and no port of the original."}
+          {isStack
+            ? describeStackRestore(backup, mode === "replace", isCopy)
+            : "The other services of the stack keep their present data."}
         </p>
       )}
       <Select
@@ -597,15 +630,21 @@ function RestoreFields({ backup }: { backup: OffsiteBackup }) {
       />
       {isStack && (
         <Check
-          key={String(name === saved)}
+          key={String(isCopy)}
           label="Start the services that were running"
           name="start"
-          defaultChecked={name === saved}
+          defaultChecked={!isCopy}
         />
       )}
       {mode === "new" && (
         <>
-          <Select label="Into project" name="project" options={[asBefore, ...projects]} />
+          <Select
+            label="Into project"
+            name="project"
+            options={[asBefore, ...projects]}
+            value={project}
+            onChange={(event) => setProject(event.target.value)}
+          />
           <Select label="Pool" name="pool" options={[asBefore, ...pools]} />
           {members.length > 0 && <Select label="Member" name="member" options={[["", "Automatic"], ...members]} />}
         </>

@@ -14,9 +14,10 @@ import * as format from "../format";
 import { FAILOVER, LOCK, SCHEDULE, SCHEDULES, explanationOf } from "../protection";
 import { isTrue } from "../rights";
 import * as settings from "../instanceConfig";
+import { endpointsOf } from "../usage";
 import { ChangePool } from "./instanceCopies";
 import * as fields from "./instanceFields";
-import { BackupsAndLock, Protect, Unprotect, useProtection } from "./protection";
+import { AddFixedAddress, BackupsAndLock, Protect, Unprotect, useProtection } from "./protection";
 
 interface Shown {
   instance: Instance;
@@ -93,7 +94,8 @@ export function ProtectionSection({
   const mayEdit = useScope().onInstance("can_edit", instance.name);
   const actions = mayEdit && (
     <>
-      <Protect instance={instance} />
+      {!isTrue(config[FAILOVER]) && <Protect instance={instance} />}
+      {now && isTrue(config[FAILOVER]) && !now.addresses.length && <AddFixedAddress instance={instance} now={now} />}
       {now && (isTrue(config[FAILOVER]) || now.addresses.length > 0) && <Unprotect instance={instance} now={now} />}
       {now && <BackupsAndLock instance={instance} group={now.instances} />}
     </>
@@ -447,6 +449,14 @@ function Ports(props: Props) {
     );
   };
   const isPermitted = settings.permits(choices.restrictions, "devices.proxy");
+  const fixed = endpointsOf(instance)
+    .filter(({ type }) => type === "fixed")
+    .map(({ text }) => text);
+  const withoutProxies = fixed.length
+    ? `Published on a fixed address: ${fixed.join(", ")}.`
+    : isPermitted
+      ? "No port is published on the host."
+      : "This project may not publish ports.";
   const button = (
     <DialogAction label="Add port" submit="Add" title={`Publish a port of ${instance.name}`} run={add}>
       {form(fields.BLANK_PORT)}
@@ -458,7 +468,7 @@ function Ports(props: Props) {
         label="published ports"
         rows={devicesOf(instance, "proxy")}
         id={([name]) => name}
-        empty={<p className="muted">{isPermitted ? "No port is published." : "This project may not publish ports."}</p>}
+        empty={<p className="muted">{withoutProxies}</p>}
         columns={[
           { title: "On the host", render: (row) => withOrigin(outside(row), originText(props, row[0])) },
           { title: "Inside", render: ([, device]) => settings.portRow(device)?.port ?? device.connect },

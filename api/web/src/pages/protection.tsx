@@ -86,20 +86,20 @@ export function reportProtection({ name, project }: Identity, operation: Operati
   );
 }
 
+const protect = async (instance: Identity, { text, flag }: Values) =>
+  reportProtection(instance, await beginProtection(instance, { address: text("address"), for_stack: flag("stack") }));
+
 /** A button with its dialog. The instance may be in another project than the selected one. */
 export function Protect({ instance }: { instance: Identity }) {
   const { name, project } = instance;
   if (!useScope().onInstance("can_edit", name, project)) return null;
-  const save = async ({ text, flag }: Values) =>
-    reportProtection(instance, await beginProtection(instance, { address: text("address"), for_stack: flag("stack") }));
   return (
     <DialogAction
       label="Protect"
       name={`Protect ${name}`}
-      submit="Save"
       title={`Protect ${name}`}
       done={`Saved the protection of ${name}`}
-      run={save}
+      run={(values) => protect(instance, values)}
     >
       <ProtectFields instance={instance} />
     </DialogAction>
@@ -126,19 +126,46 @@ function ProtectFields({ instance }: { instance: Identity }) {
           <Problems problems={[...now.missing.failover, ...now.missing.backups]} />
           <FailoverCost />
           {now.addresses.length > 0 && <p>It keeps its fixed address, {now.addresses[0].address}.</p>}
-          {mayForward && !now.addresses.length && (
-            <Input
-              label="Fixed address"
-              name="address"
-              help="Optional: an unused address of the members' subnet. It leads to the published ports, or to all ports of an instance that publishes none, wherever the instance runs. This needs an overlay network"
-            />
-          )}
-          {mayForward && !now.addresses.length && now.stack && (
-            <Check label="Give the address the published ports of the whole stack" name="stack" defaultChecked />
-          )}
+          {mayForward && !now.addresses.length && <AddressFields now={now} />}
         </>
       )}
     </Load>
+  );
+}
+
+function AddressFields({ now, required }: { now: GroupProtection; required?: boolean }) {
+  return (
+    <>
+      <Input
+        label="Fixed address"
+        name="address"
+        required={required}
+        help={`${required ? "An" : "Optional: an"} unused address of the members' subnet. It leads to the published ports, or to all ports of an instance that publishes none, wherever the instance runs. This needs an overlay network`}
+      />
+      {now.stack && (
+        <Check label="Give the address the published ports of the whole stack" name="stack" defaultChecked />
+      )}
+    </>
+  );
+}
+
+/** Gives a fixed address to an instance that is already protected, by protecting it again. */
+export function AddFixedAddress({ instance, now }: { instance: Identity; now: GroupProtection }) {
+  if (!useScope().may("edit", "networks", instance.project)) return null;
+  return (
+    <DialogAction
+      label="Add fixed address"
+      submit="Add"
+      title={`Add a fixed address to ${instance.name}`}
+      done={`Added the fixed address of ${instance.name}`}
+      run={(values) => protect(instance, values)}
+    >
+      <AddressFields now={now} required />
+      <Problems problems={now.missing.failover} />
+      {!now.missing.backups.length && (
+        <p>{instance.name} is also backed up now, and then daily unless it has another schedule.</p>
+      )}
+    </DialogAction>
   );
 }
 
