@@ -85,7 +85,11 @@ class Unavailable(NodeError):
 
 
 class NoSpace(NodeError):
-    """A pool has no room for a replica (HTTP 507). This passes between members, and the message is the pool's name."""
+    """A pool has no room for a replica (HTTP 507).
+
+    This passes between members. The message is "<bytes> <pool name>", with an upper bound of the pool's free space once
+    the refused transfer is deleted.
+    """
 
 
 class Superseded(NodeError):

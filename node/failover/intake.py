@@ -26,6 +26,8 @@ _MIN_UNMEASURED, _MAX_UNMEASURED = 1 << 20, 1 << 30
 """Bounds of the bytes that a pool receives between two measurements of its free space."""
 _MARGIN = 1 / 8
 """Share of the reserve by which a large transfer stops short of it, so that the small ones of others still fit."""
+_BYTE_COST = 2
+"""Each received byte counts twice, for its metadata and for what the instances in the pool write meanwhile."""
 _SIZE_CHECKS = 8
 """A stream that is longer than its copy's maximum size is checked after each such fraction of that size."""
 
@@ -92,6 +94,10 @@ class Arrival:
     delivery: Delivery
     received: int = field(default=0, init=False)
 
+    def refusal(self, space: Space) -> NoSpace:
+        """Return the error that ends the transfer, given the space that is left in the pool."""
+        return NoSpace(f"{space.free + _BYTE_COST * self.delivery.received} {self.driver.pool}")
+
 
 class Intake:
     """Watches the copies that this member receives. Methods raise NoSpace, TooLarge or DriverError."""
@@ -125,15 +131,14 @@ class Intake:
         pool = arrival.driver.pool
         space = self._spaces[pool]
         unflushed = self._unflushed[pool]
-        # Each byte counts twice, for its metadata and for what the instances in the pool write meanwhile.
-        if space.free - 2 * unflushed > arrival.delivery.floor(space) and unflushed < _MAX_UNMEASURED:
+        if space.free - _BYTE_COST * unflushed > arrival.delivery.floor(space) and unflushed < _MAX_UNMEASURED:
             return
         await arrival.replicas.flush()
         space = await arrival.driver.space()
         self._spaces[pool] = space
         self._unflushed[pool] = max(self._unflushed[pool] - unflushed, 0)
         if space.free <= arrival.delivery.floor(space) + _MIN_UNMEASURED:
-            raise NoSpace(pool)
+            raise arrival.refusal(space)
 
     async def check_size(self, arrival: Arrival) -> None:
         """Check the size of a complete copy, which many small streams can also make too large."""

@@ -14,7 +14,7 @@ from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
-from lxdnode.node.errors import NodeError, NoSpace, PreconditionFailed, Unavailable, error_message
+from lxdnode.node.errors import NodeError, PreconditionFailed, Unavailable, error_message
 from lxdnode.node.failover import db, replica_db
 from lxdnode.node.failover.intake import Arrival, Delivery, Intake
 from lxdnode.node.failover.replication import PATH, SENT, ReplicaRequest, pools_of, prune_all, prune_set, replicas_in
@@ -173,7 +173,7 @@ class Standby:
                     await replicas.receive(RECEIVED + id, copy.name, parent, chunks)
             except (DriverError, OSError) as error:
                 if is_lack_of_space(error):  # A complete stream would fit even less.
-                    raise NoSpace(pool) from error
+                    raise arrival.refusal(await arrival.driver.space()) from error
                 if parent and isinstance(error, DriverError):
                     raise PreconditionFailed(str(error)) from error
                 raise

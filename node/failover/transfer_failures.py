@@ -27,21 +27,26 @@ Each further refusal doubles that time.
 
 
 class Refused(NodeError):
-    """The standby has stopped a transfer because of its size."""
+    """The standby has stopped a transfer because of its size.
 
-    def __init__(self, problem: Problem, message: str) -> None:
+    Attributes:
+        most_free: If the standby lacks room, an upper bound of the free bytes in its pool without the transfer.
+    """
+
+    def __init__(self, problem: Problem, message: str, most_free: int = 0) -> None:
         super().__init__(message)
         self.problem = problem
+        self.most_free = most_free
 
 
 def check_not_refused(response: HttpResponse, standby: int, name: str) -> None:
     """Raise Refused if the response of the member with an ID and a name says that a transfer does not fit."""
     if response.status == HTTPStatus.INSUFFICIENT_STORAGE:
-        pool = response.decode(dict[str, Any])["error"]
+        most_free, _, pool = response.decode(dict[str, Any])["error"].partition(" ")
         message = (
             f'Storage pool "{pool}" on {name} has no room for the data. Free space there, or choose another member'
         )
-        raise Refused(Problem("no room", standby, pool), message)
+        raise Refused(Problem("no room", standby, pool), message, int(most_free))
     if response.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
         cause = response.decode(dict[str, Any])["error"]
         remedy = f"Delete such files, or have an administrator raise the project's {REPLICA_SIZE_RATIO}"
@@ -53,7 +58,7 @@ class _Shortage:
     """A pool that had no room for a transfer.
 
     Attributes:
-        free: Its free bytes before that transfer.
+        free: Its free bytes without that transfer.
         at: When it refused.
         exclusion: The seconds for which that rules the pool out even for lack of a better one.
     """
@@ -97,9 +102,9 @@ class TransferFailures:
             pool = problem.detail
             earlier = self._shortages.get(problem.member)
             exclusion = min(max(2 * earlier.exclusion if earlier else _FIRST_EXCLUSION, pause), _LAST_EXCLUSION)
-            self._shortages[problem.member] = _Shortage(
-                pool, spaces[pool].free if pool in spaces else 0, now, exclusion
-            )
+            # The report may be older than whatever has filled the pool. Deleting that would then not count as a gain.
+            free = min(spaces[pool].free, refusal.most_free) if pool in spaces else 0
+            self._shortages[problem.member] = _Shortage(pool, free, now, exclusion)
 
     def has_lacked_room(self, member: int) -> bool:
         """Return whether a member has had no room for its last transfer."""

@@ -16,7 +16,7 @@ from lxdnode.node.failover.freshness import Problem
 from lxdnode.node.failover.full_pools import Situation
 from lxdnode.node.failover.intake import Arrival, Delivery, Intake
 from lxdnode.node.failover.standby_choice import choose_standby, roomiest
-from lxdnode.node.failover.transfer_failures import Refused, TransferFailures
+from lxdnode.node.failover.transfer_failures import Refused, TransferFailures, check_not_refused
 from lxdnode.node.instances.config.volatile import merge_update
 from lxdnode.node.instances.placement.placement import space_shortage
 from lxdnode.node.members.db import members
@@ -158,7 +158,7 @@ def test_refusal_lasts_until_the_member_gains_space_and_is_retried_ever_later() 
     spaces = {"pool": TIGHT}
     states = MagicMock(pool_space=lambda _member: spaces)
     failures = TransferFailures()
-    refusal = Refused(Problem("no room", 2, "pool"), "")
+    refusal = Refused(Problem("no room", 2, "pool"), "", ROOMY.free)
     for at, exclusion in ((2, 300), (1000, 600), (2000, 1200)):
         failures.note_refusal(refusal, spaces, at - 2, at)
         assert [failures.excluded(states, at + exclusion + offset) for offset in (-1, 1)] == [{2}, set()]
@@ -166,6 +166,23 @@ def test_refusal_lasts_until_the_member_gains_space_and_is_retried_ever_later() 
     assert (failures.refusing(states), failures.problem(states)) == ({2}, refusal.problem)
     spaces["pool"] = ROOMY
     assert (failures.refusing(states), failures.problem(states)) == (set(), None)
+
+
+async def test_refusal_ends_with_new_space_if_the_pool_had_filled_up_since_its_last_report() -> None:
+    with pytest.raises(NoSpace) as no_space:
+        await Pool(90).receive(Intake(), 200, "first")
+    response = MagicMock(status=507, decode=lambda _type: {"error": str(no_space.value)})
+    with pytest.raises(Refused) as refused:
+        check_not_refused(response, 2, "m2")
+    spaces = {"pool": Space(1000 * MIB, 900 * MIB)}
+    states = MagicMock(pool_space=lambda _member: spaces)
+    failures = TransferFailures()
+
+    failures.note_refusal(refused.value, spaces, 0, 1)
+
+    assert not failures.refusing(states)
+    spaces["pool"] = Space(1000 * MIB, 90 * MIB)
+    assert failures.refusing(states) == {2}
 
 
 def test_second_failure_in_a_row_is_reported() -> None:

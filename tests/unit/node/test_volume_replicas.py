@@ -13,6 +13,7 @@ from trio.testing import wait_all_tasks_blocked
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.storage.base import Volume
+from lxdnode.drivers.storage.usage import Space
 from lxdnode.node.errors import NodeError, NoSpace, PreconditionFailed, Unavailable
 from lxdnode.node.failover import db, losses, replica_db, replication, status
 from lxdnode.node.failover.inventory import copies_of
@@ -98,7 +99,7 @@ class StandbyHost:
         async def has_volume(volume: Volume) -> bool:
             return volume.name in self.volumes
 
-        driver = Mock(has_volume=has_volume)
+        driver = Mock(has_volume=has_volume, space=AsyncMock(return_value=Space(1 << 30, 0)))
         return Mock(
             driver=lambda _pool: driver, mounted_drivers=lambda: [driver], mount_lock=lambda _pool: nullcontext()
         )
