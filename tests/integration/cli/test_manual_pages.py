@@ -70,6 +70,7 @@ def test_offsite_backups(cluster: Cluster, image: bytes, tmp_path: Path) -> None
             lxc project create test -c features.profiles=false
             lxc storage create fast dir
         """,
+        "restore shop": "lxc launch bb shop-web -c stack.name=shop; lxd-node backup run shop",
         "--file /etc/fstab": "lxc start db; lxc exec db -- rm /etc/fstab",
         "restic restore latest --tag backup=ID,part=disk": """
             lxc storage volume create default raw --type block size=1MiB --target alpha
@@ -78,6 +79,7 @@ def test_offsite_backups(cluster: Cluster, image: bytes, tmp_path: Path) -> None
         """,
     }
     replacements = {"/mnt/backups/cluster": str(vault), "--backup ID": "--backup $(cat id)", "=ID,": "=$(cat id),"}
+    replacements["wget -qO- localhost"] = "true"
     replacements["part=disk-instance"] = "part=disk-volume-raw"
     follow_page(alpha, tmp_path, "offsite-backups.md", before, replacements)
     assert shell(alpha, tmp_path, "lxc exec db -- cat /etc/fstab") == "saved\n"
