@@ -420,7 +420,9 @@ class _Translation:
             raise ValueError("the project cannot have forwards. Use one with features.networks=true")
         if not public:
             raise ValueError("no service publishes a port on all addresses. Add one to ports")
-        for key in sorted(set.intersection(*(set(_memberships(self._services[name])) for name in public))):
+        common = set.intersection(*(set(_memberships(self._services[name])) for name in public))
+        # That network has the services' default route, and an internal one would cut them off from the internet.
+        for key in sorted(common, key=lambda key: (bool(self._definition("networks", key).get("internal")), key)):
             if not self._definition("networks", key).get("external"):
                 return key
         raise ValueError(f"an address belongs to one network of the stack. Put {', '.join(public)} on the same")

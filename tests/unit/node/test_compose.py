@@ -236,6 +236,12 @@ def test_address_takes_all_ports_but_those_for_another_address() -> None:
     assert [one["listen"] for one in stack.services[0].devices.values() if "listen" in one] == ["tcp:127.0.0.1:5"]
 
 
+def test_address_is_not_on_an_internal_network_if_there_is_another() -> None:
+    services = {"web": {"ports": ["81:80"], "networks": {"back": None, "default": None}}}
+    stack = stack_of(services, top={"networks": {"back": {"internal": True}}}, address="192.0.2.1")
+    assert stack.forward and stack.forward["network"] == stack.services[0].devices["eth0"]["network"] == NETWORK
+
+
 def test_restored_instances_remember_the_address() -> None:
     services = {"db": {"ports": ["5432:5432"]}}
     restored = replace(brought_up(stack_of(services, address="192.0.2.1")), forwards=(), networks={})
