@@ -26,7 +26,7 @@ from lxdnode.node.offsite_backups.manifest import Manifest, SavedForward, SavedN
 from lxdnode.node.projects import external_addresses
 from lxdnode.node.reconcile import per_member_db
 from lxdnode.node.records import stacks
-from lxdnode.node.records.external_addresses import HOLDINGS, bound_forwards
+from lxdnode.node.records.external_addresses import HOLDINGS, bound_forwards, find_service, holding_of
 from lxdnode.node.records.instance_keys import STACK
 from lxdnode.node.records.instances import Expanded
 from lxdnode.node.records.networks import (
@@ -203,10 +203,14 @@ def with_ports_of_stack(
         address = saved.record.listen_address
         network = find_network_id(view, saved.network, planned.project) or ""
         present = view.get(FORWARDS, saved.record.key, network) or Forward()
+        is_taken = address not in restored and find_service(view, address) is not None
+        is_elsewhere = is_taken and holding_of(view, address).network != network
         returning = {}
         for key, target in saved.record.targets.items():
             name = names.get(target.instance)
             now = present.targets.get(key)
+            if name and is_elsewhere:
+                astray[address, key] = f"another network, and not to {name} as in the backup"
             if name is None or now is None or now.instance == name:
                 continue
             if _is_replaceable(present, key, yielding):

@@ -174,6 +174,13 @@ def test_restore_of_a_stack_names_the_ports_of_instances_that_it_stops(site: Sit
     assert planned.misdirected == {ADDRESS: ["Port 5432/tcp still leads to db, which is left stopped"]}
 
 
+def test_restore_of_a_stack_warns_of_an_address_that_has_passed_to_another_network(site: Site) -> None:
+    manifest = Manifest(forwards=[SavedForward("former", Forward(listen_address=ADDRESS, ports=[SQL]))])
+    planned = stack_networks.with_ports_of_stack(site.view, NetworkPlan(), manifest, {"db": "db"}, ["db"], [])
+    warning = "Port 5432/tcp still leads to another network, and not to db as in the backup"
+    assert planned.misdirected == {ADDRESS: [warning]}
+
+
 def add_members(tx: Tx) -> None:
     """Add three members, of which the third holds `ADDRESS`. None of the others reaches the first, which has `web`."""
     for number in (1, 2, 3):
