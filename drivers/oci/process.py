@@ -30,7 +30,8 @@ _SYSTEM_INITS = (
 _INITS = (*_SYSTEM_INITS, "/init", "/s6-init")
 _S6_OVERLAY = "/package/admin/s6-overlay"
 """An image that has this directory needs PID 1 too: its entry point may be a script that ends with `exec /init`."""
-_MAX_DATABASE_SIZE = 1 << 20
+MAX_DATABASE_SIZE = 1 << 20
+"""Bytes of /etc/passwd and /etc/group that are read."""
 _MAX_COMMAND_LENGTH = 16384
 _MAX_PATH_LENGTH = 4095
 _MAX_SEARCHED_DIRECTORIES = 1024
@@ -62,6 +63,13 @@ def check_variable_names(value: str) -> None:
         raise ValueError(f"The names can have at most {_MAX_COMMAND_LENGTH} characters, and no NUL")
     if not all(name and "=" not in name for name in shlex.split(value)):
         raise ValueError('A variable needs a name without "="')
+
+
+def check_account(value: str) -> None:
+    """Raise ValueError unless a value is the ID or the name of a user or a group."""
+    is_id = _NUMBER.fullmatch(value) and int(value) < 1 << 32
+    if value and not is_id and not re.fullmatch(r"[A-Za-z_][\w.$-]{0,63}", value, re.ASCII):
+        raise ValueError("Use a number below 4294967296, or a name from the image's /etc/passwd or /etc/group")
 
 
 def check_directory(value: str) -> None:
@@ -136,11 +144,16 @@ def stop_signal(config: Mapping[str, str]) -> int:
 
 
 def user(root: Root, config: Mapping[str, str]) -> User:
-    """Look up the user and groups in the container. As in Docker, an explicit group excludes supplementary ones."""
+    """Look up the user and groups in the container."""
+    return find_user(config, _read_database(root, "/etc/passwd"), _read_database(root, "/etc/group"))
+
+
+def find_user(config: Mapping[str, str], passwd: str, group_file: str) -> User:
+    """Look up the user in the texts of /etc/passwd and /etc/group. As in Docker, an explicit group excludes others."""
     name, _, group = (config.get("oci.uid") or _image(config).user or "").partition(":")
     group = config.get("oci.gid") or group
-    accounts = [row for row in _database(root, "/etc/passwd", 6) if _NUMBER.fullmatch(row[3])]
-    groups = _database(root, "/etc/group", 4)
+    accounts = [row for row in _rows(passwd, 6) if _NUMBER.fullmatch(row[3])]
+    groups = _rows(group_file, 4)
     uid = _id(name or "0", accounts, "user", "oci.uid")
     account = next((row for row in accounts if int(row[2]) == uid), None)
     home = account[5] if account else "/"
@@ -159,15 +172,20 @@ def _id(name: str, rows: list[list[str]], kind: str, key: str) -> int:
     raise InvalidSetting(f'The {kind} "{name}" does not exist in the image. Set {key}')
 
 
-def _database(root: Root, path: str, columns: int) -> list[list[str]]:
-    """Return the valid rows of /etc/passwd or /etc/group, which need not exist."""
+def _read_database(root: Root, path: str) -> str:
+    """Return the text of /etc/passwd or /etc/group, which need not exist."""
     try:
         for _ in range(_MAX_SYMLINKS):
             if root.status(path).type == "symlink":
                 path = str(PurePosixPath(path).parent / root.read_link(path))
-        rows = (line.split(":") for line in root.read(path, _MAX_DATABASE_SIZE).decode(errors="replace").splitlines())
+        return root.read(path, MAX_DATABASE_SIZE).decode(errors="replace")
     except FileNotFoundError:
-        return []
+        return ""
+
+
+def _rows(database: str, columns: int) -> list[list[str]]:
+    """Return the valid rows in the text of /etc/passwd or /etc/group."""
+    rows = (line.split(":") for line in database.splitlines())
     return [row for row in rows if len(row) >= columns and _NUMBER.fullmatch(row[2])]
 
 

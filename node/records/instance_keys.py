@@ -33,7 +33,7 @@ from lxdnode.drivers.linux import seccomp_keys
 from lxdnode.drivers.linux.idmap import parse_raw
 from lxdnode.drivers.linux.limits import HUGE_PAGE_SIZES
 from lxdnode.drivers.network.keys import domain_name
-from lxdnode.drivers.oci.process import check_command, check_directory, check_variable_names
+from lxdnode.drivers.oci.process import check_account, check_command, check_directory, check_variable_names
 from lxdnode.drivers.storage.keys import check_expiry
 from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, check_backup_schedule, check_pattern, check_schedule
 from lxdnode.node.records import healthcheck_keys, ssh_keys
@@ -124,9 +124,9 @@ APPLICATION_KEYS = (
         secret=True,
         doc="Replaces an application's entry point and command, with a shell's quoting",
     ),
-    _process_key("oci.gid", uint32, doc="GID of an application, instead of its user's groups"),
+    _process_key("oci.gid", check_account, doc="GID or group name of an application, instead of its user's groups"),
     Key("oci.init", boolean, "true", doc="If false, an application is PID 1 itself. An init system always is"),
-    _process_key("oci.uid", uint32, doc="UID of an application, instead of its image's user"),
+    _process_key("oci.uid", check_account, doc="UID or user name of an application, instead of its image's user"),
     Key("updates.discard_data", boolean, "false", live=True, doc="Update even if files in a `VOLUME` are lost"),
     Key("updates.rollback_volumes", boolean, "false", live=True, doc="A failed update also restores the volumes"),
     Key("updates.schedule", check_backup_schedule, live=True, doc="When to update a running application's image"),
