@@ -434,13 +434,18 @@ def _kept_architecture(old: Expanded, body: InstancePut) -> dict[str, str]:
         return {"architecture": old.record.architecture}
 
 
-async def _update(request: ApiRequest, id: str, change: Callable[[Expanded], Mapping[str, Any]]) -> None:
+def authorize_change(request: ApiRequest, id: str, change: Callable[[Expanded], Mapping[str, Any]]) -> None:
+    """Raise Forbidden if a change of an instance, as for `Lifecycle.update`, affects others without permission."""
     view = request.node.store.view()
     instance = expand(view, id)
     schedule = change(instance)["config"].get(SCHEDULE, "")
     if schedule not in ("", instance.local.get(SCHEDULE)) and not is_never(schedule):
         for other in groups.of(view, instance):  # Each backup freezes them all.
             request.require(Entitlement.EDIT, instance=other.name)
+
+
+async def _update(request: ApiRequest, id: str, change: Callable[[Expanded], Mapping[str, Any]]) -> None:
+    authorize_change(request, id, change)
     await request.services.instances.lifecycle.update(
         id, request.caller.author, lambda old: request.check_etag(_etag(old)), change, needs_volumes=True
     )

@@ -48,10 +48,16 @@ class RebuildPost(msgspec.Struct):
 class UpdatePost(msgspec.Struct):
     """Request to update an application container, to the image `reference` or by default to its own tag.
 
-    `rollback_volumes` and `discard_data` turn on the `updates.*` keys of the same names for this update.
+    `fingerprint` names an image that the project has pulled already, instead of a reference. `config` and `devices` are
+    merged as by PATCH, and an empty device is removed. They take effect and are rolled back together with the new
+    image, and are ignored if there is none. `rollback_volumes` and `discard_data` turn on the `updates.*` keys of the
+    same names for this update.
     """
 
     reference: str = ""
+    fingerprint: str = ""
+    config: dict[str, str] = {}
+    devices: Devices = {}
     rollback_volumes: bool = False
     discard_data: bool = False
 

@@ -6,11 +6,12 @@ then. The new version may have been serving for as long as the daemon was down, 
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
+from typing import Any
 
 import structlog
 import trio
@@ -29,7 +30,7 @@ from lxdnode.node.copies.refresh import Refreshes
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, Superseded, error_message, first_exception
 from lxdnode.node.healthchecks.monitor import HealthMonitor
 from lxdnode.node.images.downloads import Downloads
-from lxdnode.node.instances import intents
+from lxdnode.node.instances import db, intents
 from lxdnode.node.instances.driver.idmap_shift import rootfs_idmap
 from lxdnode.node.instances.intents import IMAGE_UPDATES, UpdateIntent
 from lxdnode.node.instances.lifecycle import creation
@@ -73,6 +74,9 @@ class UpdateRequest:
 
     Attributes:
         reference: The image to change to, or "" for the container's own tag.
+        fingerprint: An image of the project to change to instead, for which no registry is asked.
+        change: Returns the new settings, as for `Lifecycle.update`. They take effect together with the new image, and
+            are rolled back with it. If there is no new image, they are not applied.
         rollback_volumes: Like the key `updates.rollback_volumes`, which also applies. Likewise `discard_data`.
         restricted: A restricted client has asked, so the registry may not be at an internal address.
         is_scheduled: Skip an image that has already failed.
@@ -81,6 +85,8 @@ class UpdateRequest:
 
     requestor: str
     reference: str = ""
+    fingerprint: str = ""
+    change: Callable[[Expanded], Mapping[str, Any]] | None = None
     rollback_volumes: bool = False
     discard_data: bool = False
     restricted: bool = False
@@ -106,7 +112,7 @@ class Updater:
         """Raise Invalid or Forbidden if a container cannot be updated, whatever the registry has."""
         instance = self._get(id)
         live = self.lifecycle.runner.live(id)
-        has_reference = request.reference or instance.config.get(REFERENCE_KEY)
+        has_reference = request.reference or request.fingerprint or instance.config.get(REFERENCE_KEY)
         is_protected = is_true(instance.config.get("security.protection.delete"))
         for applies, reason in (
             (not is_application(instance.config), "it is not an application container"),
@@ -133,7 +139,10 @@ class Updater:
         await self.node.wait_until_ready()
         self.check(id, request)
         before = self._get(id)
-        origin = await self._pull(before, request)
+        if request.change:
+            wanted = request.change(before)
+            await self.node.store.evaluate(lambda tx: db.update(tx, id, self.lifecycle.host, **wanted))
+        origin = await self._find_image(before, request)
         state = self.node.store.view().get(UPDATES, id) or UpdateState()
         if request.is_scheduled and state.rejected == origin.config.get(DIGEST):
             return ""
@@ -166,15 +175,20 @@ class Updater:
             await self._conclude(id, await self._install(id, intent, origin, request), request)
         return intent.snapshot
 
-    async def _pull(self, instance: Expanded, request: UpdateRequest) -> ImageSource:
-        reference = request.reference or instance.config[REFERENCE_KEY]
-        with cancellation.step(), cancellation.interruptible():
-            fingerprint = await self.downloads.pull(
-                instance.project, reference, request.requestor, request.report, restricted=request.restricted
-            )
+    async def _find_image(self, instance: Expanded, request: UpdateRequest) -> ImageSource:
+        fingerprint = request.fingerprint
+        if not fingerprint:
+            reference = request.reference or instance.config[REFERENCE_KEY]
+            with cancellation.step(), cancellation.interruptible():
+                fingerprint = await self.downloads.pull(
+                    instance.project, reference, request.requestor, request.report, restricted=request.restricted
+                )
         view = self.node.store.view()
         owner = effective_project(view, instance.project, IMAGES_FEATURE)
-        return creation.local_image_source(view, instance.project, owner, fingerprint)
+        origin = creation.local_image_source(view, instance.project, owner, fingerprint)
+        if not (is_application(origin.config) and origin.config.get(DIGEST)):
+            raise Invalid(f'Cannot update "{instance.name}": the image {fingerprint} is not from an OCI registry')
+        return origin
 
     async def _check_data(self, id: str, origin: ImageSource, request: UpdateRequest) -> None:
         instance = self._get(id)
@@ -212,7 +226,7 @@ class Updater:
     async def _install(
         self, id: str, intent: UpdateIntent, origin: ImageSource, request: UpdateRequest
     ) -> UpdateIntent:
-        """Stop the container, take the snapshots and replace its files. The result has any error."""
+        """Stop the container, take the snapshots, and replace its settings and files. The result has any error."""
 
         async def before_change() -> None:
             nonlocal intent
@@ -228,6 +242,11 @@ class Updater:
                 await self.snapshots.create_locked(id, intent.snapshot, False, request.requestor, expiry)
                 for volume in intent.volumes:
                     await self.storage.volumes.snapshots.create(volume, intent.snapshot, expiry, request.requestor)
+                if request.change:  # Before the files, whose new fingerprint tells a recovery that all is installed.
+                    await before_change()
+                    await self.lifecycle.update(
+                        id, request.requestor, lambda _: None, request.change, needs_volumes=True
+                    )
                 request.report("Replacing the root file system")
                 await self.refreshes.rebuild_locked(id, origin, request.requestor, before_change)
         except Exception as error:
@@ -402,7 +421,7 @@ def _volumes_to_save(view: View, instance: Expanded, request: UpdateRequest) -> 
     volumes = set()
     for disk in disks.of_instance(view, instance):
         if disk.volume and not disk.is_readonly:
-            if disks.other_users(view, instance, disk.volume):
+            if any(user.id != instance.id for user in disks.users(view, disk.volume)):
                 raise Invalid(
                     f'Cannot update "{instance.name}" with a rollback of its volumes: that of disk "{disk.device}" is '
                     "also attached to another instance. Detach it there, or update without that option"
