@@ -143,6 +143,7 @@ class InstanceManager:
             self.boot.done.set()
             for id in interrupted:
                 self.evacuations.finish_move(id)
+            await self.boot.delete_ended_one_offs()
             await self.boot.report_unstarted()
 
     async def _recover(self, nursery: trio.Nursery, volumes: set[str]) -> None:

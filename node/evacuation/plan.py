@@ -75,6 +75,8 @@ def decide(
     requested = policy.requested_mode(instance, override)
     if instance.record.is_temporary:
         return Decision(requested, reason="It is the copy of a restore test")
+    if stacks.is_one_off(instance.record):
+        return Decision(requested, reason="It is a one-off container")
     if requested in policy.STOP_MODES:
         return Decision(requested, reason=f"{'The mode' if override else 'cluster.evacuate'} is {requested}")
     if requested == policy.AUTO and (reason := policy.host_dependency(view, instance)):

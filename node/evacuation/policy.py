@@ -12,6 +12,7 @@ from lxdnode.drivers.storage import registry
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.instances.config import vm_state_policy
 from lxdnode.node.networks import used_by
+from lxdnode.node.records import stacks
 from lxdnode.node.records.instance_keys import DEFAULT_VM_MEMORY
 from lxdnode.node.records.instances import FROZEN, Expanded
 from lxdnode.node.records.networks import find_bridge
@@ -34,7 +35,7 @@ _PORTABLE_NICS = ("bridged", "macvlan", "overlay")
 
 def requested_mode(instance: Expanded, override: str) -> str:
     """Return the mode of the request, `override`, or else the instance's `cluster.evacuate`."""
-    if instance.record.is_temporary:
+    if instance.record.is_temporary or stacks.is_one_off(instance.record):
         return FORCE_STOP
     mode = override or instance.config.get("cluster.evacuate", "")
     return mode if mode in MODES else AUTO

@@ -20,6 +20,7 @@ from lxdnode.node.machinery.locks import Action
 from lxdnode.node.moves.db import MoveAborted
 from lxdnode.node.moves.source import MoveSource
 from lxdnode.node.operations.cancellation import OperationCancelled
+from lxdnode.node.records import stacks
 from lxdnode.node.records.instances import INSTANCES, Expanded, expand
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
@@ -70,6 +71,10 @@ class EvacuationSteps:
 
     async def stop(self, id: str, requestor: str, mode: str) -> None:
         """Stop an instance until this member is restored. `mode` is one of `policy.STOP_MODES`."""
+        record = self._node.store.view().get(INSTANCES, id)
+        if record and stacks.is_one_off(record):  # It is not started again.
+            await self._runner.end_one_offs(lambda one_off: one_off.qualified_name == record.qualified_name)
+            return
         async with locked(self._node, id, Action.STOP):
             if live := self._runner.live(id):
                 await self._stop(id, self._node.member, requestor, live, mode)

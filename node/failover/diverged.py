@@ -217,6 +217,7 @@ class DivergedData:
         """
         node = self._node
         await self.drop_intents()
+        await self._runner.end_one_offs()
         left = {key: list(filter(self._is_left, record.volumes)) for key, record in pending.items()}
         for volume in (volume for volumes in left.values() for volume in volumes if volume.kind is Kind.CONTAINER):
             await self._runner.kill_by_name(volume.name)

@@ -216,6 +216,7 @@ class Releases:
         # The leader has decided from a report that is a few seconds old.
         if handover.full_pool and not (await self._storage.driver(handover.full_pool).space()).is_full:
             raise NodeError(f'Storage pool "{handover.full_pool}" is no longer full')
+        await runner.end_one_offs()
         if not handover.accepts_loss:
             if any(has_combined_move(self._node.local_state, instance.id) for instance in group):
                 raise instance_busy("move")  # The new member could not undo its earlier steps.

@@ -15,6 +15,7 @@ from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.members.db import members, name_of
 from lxdnode.node.members.members import Members
+from lxdnode.node.records import stacks
 from lxdnode.node.records.failover import (
     DIVERGENCES,
     REPLICAS,
@@ -75,11 +76,11 @@ def parts_of(view: View, id: str, *, incomplete: bool = False) -> list[VolumeRef
 
 
 def users_of(view: View, id: str) -> Sequence[Expanded]:
-    """Return the instance that has a root volume, or the instances that attach a custom volume."""
+    """Return the instance that has a root volume, or the instances other than one-offs that attach a custom volume."""
     if view.get(INSTANCES, id):
         return [expand(view, id)]
     with suppress(NotFound):
-        return disks.users(view, id)
+        return [user for user in disks.users(view, id) if not stacks.is_one_off(user.record)]
     return []
 
 

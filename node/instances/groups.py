@@ -25,7 +25,7 @@ STOP_PRIORITY = "boot.stop.priority"
 
 def of(view: View, instance: Expanded) -> list[Expanded]:
     """Return the group of an instance, oldest first. It has `instance` itself, whatever that one's phase."""
-    if not stacks.name_of(instance.record) and not disks.local(view, instance):
+    if stacks.is_one_off(instance.record) or not (stacks.name_of(instance.record) or disks.local(view, instance)):
         return [instance]
     known = _known(view)
     group = known.get(instance.id, {})
@@ -69,14 +69,14 @@ def once(view: View, group: Sequence[Expanded], key: Hashable, compute: Callable
 
 
 def _sharing(view: View, instance: Expanded, volume: str) -> Sequence[Expanded]:
-    """Return the users of a volume that are in an instance's project and on its member."""
+    """Return the users of a volume that are in an instance's project and on its member, except for one-offs."""
     # Read through a transaction, this would conflict with every change of any instance.
     source = view.peek if isinstance(view, Tx) else view
     place = (instance.project, instance.record.member)
 
     def find() -> list[Expanded]:
         users = (user for user in disks.users(source, volume) if (user.project, user.record.member) == place)
-        return list(filter(_is_settled, users))
+        return [user for user in users if _is_settled(user) and not stacks.is_one_off(user.record)]
 
     return source.cached((_sharing, volume, place), find)
 

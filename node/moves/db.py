@@ -17,7 +17,7 @@ from lxdnode.node.instances import name_reservations, snapshot_db
 from lxdnode.node.instances.config import cloud_init, validation, volatile
 from lxdnode.node.members import db as member_db
 from lxdnode.node.moves import volumes
-from lxdnode.node.records import phases
+from lxdnode.node.records import phases, stacks
 from lxdnode.node.records.failover import (
     FAILING_OVER,
     LEASES,
@@ -76,6 +76,8 @@ def begin(
     instance = _get(tx, id)
     if instance.is_temporary:
         raise Invalid(f'Cannot move "{instance.name}": it is the copy of a restore test, and is deleted afterwards')
+    if stacks.is_one_off(instance):
+        raise Invalid(f'Cannot move "{instance.name}": it is a one-off container, which ends when its stack moves')
     # The member that was moving it may be offline too. Anything that member writes later is rejected.
     if not (is_abandoned and instance.phase == "moving"):
         check_created(instance)

@@ -235,6 +235,7 @@ class MoveSource:
             )
             await self._node.local_state.put(MOVES, id, intent)
         await transact(self._node, move.requestor, move.begin)
+        await self._instances.runner.end_one_offs()
         for id, handover in move.handovers.items():
             if handover.replicated:  # Otherwise the target would refuse only after it has received all data.
                 await self._request(id, move.target, "check-move", handover)

@@ -13,8 +13,13 @@ from lxdnode.node.store.tables import View
 
 
 def name_of(instance: Instance) -> str:
-    """Return the name of an instance's stack, or "" if the instance belongs to no stack."""
-    return instance.config.get(STACK, "")
+    """Return the name of an instance's stack, or "" if the instance belongs to no stack. A one-off belongs to none."""
+    return "" if instance.ephemeral else instance.config.get(STACK, "")
+
+
+def is_one_off(instance: Instance) -> bool:
+    """Return whether an instance only runs beside a stack for a while, as `instances/one_offs.py` describes."""
+    return instance.ephemeral and bool(instance.config.get(STACK))
 
 
 def key_of(instance: Instance) -> tuple[str, str]:

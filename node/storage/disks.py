@@ -14,6 +14,7 @@ from lxdnode.drivers.storage import registry
 from lxdnode.node.errors import Invalid, NodeError, NotFound
 from lxdnode.node.machinery.locks import Action, Locks
 from lxdnode.node.members.db import name_of
+from lxdnode.node.records import stacks
 from lxdnode.node.records.instances import INSTANCES, Expanded, InstanceIndex, expand, profile_users
 from lxdnode.node.records.profiles import PROFILES
 from lxdnode.node.records.storage import KIND, POOLS
@@ -132,8 +133,15 @@ def _volume_names(devices: Mapping[str, Mapping[str, str]]) -> set[tuple[str, st
 
 
 def other_users(view: View, instance: Expanded, volume: str) -> list[Expanded]:
-    """Return the instances apart from `instance` that attach the custom volume with an ID."""
-    return [user for user in users(view, volume) if user.id != instance.id]
+    """Return the instances apart from `instance` that a custom volume, given by ID, ties to `instance`.
+
+    Within a project, a one-off is tied to nothing, because it ends before the volume leaves its member.
+    """
+
+    def is_tied(user: Expanded) -> bool:
+        return user.project != instance.project or not any(map(stacks.is_one_off, (user.record, instance.record)))
+
+    return [user for user in users(view, volume) if user.id != instance.id and is_tied(user)]
 
 
 def reattached(

@@ -18,10 +18,13 @@ from lxdnode.node.instances.driver.run_state import Event
 from lxdnode.node.instances.fencing.lease import LeaseHolder
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.running.status_writer import StatusWriter
+from lxdnode.node.machinery.local_state import log_recovery_errors
 from lxdnode.node.machinery.locks import Action, Effect
 from lxdnode.node.machinery.work_queue import JobKind
+from lxdnode.node.records import stacks
+from lxdnode.node.records.deletions import Requested
 from lxdnode.node.records.instance_keys import START_PROTECTION
-from lxdnode.node.records.instances import INSTANCES, STOPPED, Expanded, expand, int_config
+from lxdnode.node.records.instances import INSTANCES, STOPPED, Expanded, expand, int_config, local_instances
 from lxdnode.node.records.members import settings_of
 from lxdnode.node.records.offsite_backups import is_paused
 from lxdnode.node.state import Node
@@ -144,6 +147,16 @@ class Autostart:
                 if ended.kind == "crash":
                     await self._report_down(id, f"while its daemon was down, {ended.describe()}", ended)
 
+    async def delete_ended_one_offs(self) -> None:
+        """Delete the one-offs that have ended while the daemon was down, as they do when their host fails."""
+        for id, record in list(local_instances(self._node.log).items()):
+            if stacks.is_one_off(record) and self._instances.runner.live(id) is None:
+                with log_recovery_errors(instance=record.qualified_name):
+                    if self._reports.expand_with_pending(id).status.last_used_at:
+                        await self._instances.delete(
+                            id, f"member:{self._node.member}", reason=Requested("ephemeral=true")
+                        )
+
     async def _report_down(self, id: str, reason: str, ended: Exit) -> None:
         """Record a failure, unless something else starts or stops the instance."""
         holder = self._node.locks.holder(id)
@@ -166,6 +179,7 @@ class Autostart:
             return
         with trio.move_on_after(_START_TIMEOUT):
             await self.may_start.wait()  # The shutdown request may itself have started the daemon, by its socket.
+        await self._instances.runner.end_one_offs(lambda _all: True)  # They must not write after the last replication.
         view = self._node.store.view()
         by_priority: dict[int, list[Expanded]] = {}
         starting = [id for id, work in self._node.locks.held.items() if work in _START_ACTIONS]
@@ -230,7 +244,7 @@ def shutdown_timeout(instance: Expanded) -> int:
 
 def should_autostart(instance: Expanded) -> bool:
     """Return whether an instance starts with the daemon."""
-    wanted = instance.config.get("boot.autostart", "")
+    wanted = "false" if stacks.is_one_off(instance.record) else instance.config.get("boot.autostart", "")
     if instance.record.phase != "created" or is_false(wanted) or is_true(instance.config.get(START_PROTECTION)):
         return False
     return is_true(wanted) or failover_policy.should_run(instance)

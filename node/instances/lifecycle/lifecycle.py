@@ -20,7 +20,7 @@ from lxdnode.drivers.instance_type import CONTAINER, lxd_message
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.node.errors import NodeError, Unavailable, error_message, has_moved, instance_busy
 from lxdnode.node.images.images import Images
-from lxdnode.node.instances import db
+from lxdnode.node.instances import db, one_offs
 from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.config import unsupported_keys, vm_disks
 from lxdnode.node.instances.driver.handle import InstanceHandle
@@ -627,6 +627,8 @@ class Lifecycle:
         """Carry out what follows an exit, other than a reboot."""
         if step is Next.AWAIT_FAILOVER:
             logger.warning("instance has stopped, and waits for failover", instance=name, reason=reason)
+            if record := self._node.store.view().get(INSTANCES, id):
+                await self.runner.end_one_offs(partial(one_offs.is_beside, record))
             await self._reports.report(id, STOPPED, "instance-stopped", power="RUNNING")
         elif step is Next.AWAIT_MOVE:
             await self._reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")

@@ -27,6 +27,7 @@ from lxdnode.drivers.storage.usage import Usage
 from lxdnode.node.auth.identity import current_requestor
 from lxdnode.node.errors import NodeError, Unavailable, error_message, first_exception, is_internal_error
 from lxdnode.node.instances import db as instance_db
+from lxdnode.node.instances import one_offs
 from lxdnode.node.instances.addresses import ports
 from lxdnode.node.instances.addresses.maas.registration import Registration
 from lxdnode.node.instances.config import unsupported_keys, volatile
@@ -52,7 +53,18 @@ from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.machinery.work_queue import JobKind, WorkQueue
 from lxdnode.node.members.db import find_member
 from lxdnode.node.networks.manager import Networks
-from lxdnode.node.records.instances import FROZEN, HEALTH, INSTANCES, RUNNING, STOPPED, Expanded, check_created, expand
+from lxdnode.node.records import stacks
+from lxdnode.node.records.instances import (
+    FROZEN,
+    HEALTH,
+    INSTANCES,
+    RUNNING,
+    STOPPED,
+    Expanded,
+    Instance,
+    check_created,
+    expand,
+)
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx
@@ -328,6 +340,8 @@ class Runner:
         unsupported_keys.check_start(instance := expand(self._node.store.view(), id))
         volatile.check_restored(instance, "start")
         self.driver(instance.type).check_host(instance)
+        if reason := one_offs.obstacle(self._node.store.view(), instance):
+            raise NodeError(f'Cannot start the one-off container "{instance.name}": {reason}. Create a new one later')
         async with self._lease.permit(instance, is_arriving=held) as permit:
             await self._fill_volatile(id)
             if not stateful:  # A reboot is not recorded as a stop.
@@ -344,6 +358,22 @@ class Runner:
                     before_boot=partial(self._before_boot, instance, is_reboot),
                 )
                 await self._start(instance, spec, event, is_reboot)
+        if stacks.is_one_off(instance.record):  # A move may have begun during the start.
+            await self.end_one_offs()
+
+    async def end_one_offs(self, also: Callable[[Instance], bool] = lambda _record: False) -> None:
+        """Kill the one-offs that may no longer run, and wait for their end. They are then deleted as ephemeral.
+
+        Args:
+            also: Selects further one-offs.
+        """
+        view = self._node.store.view()
+        for id, live in self.all().items():
+            record = view.get(INSTANCES, id)
+            if record and stacks.is_one_off(record) and (also(record) or one_offs.obstacle(view, expand(view, id))):
+                self.transition(live, Event.DISMISS)
+                await live.running.kill()
+                await live.ended.wait()
 
     async def _before_boot(self, instance: Expanded, is_reboot: bool) -> Expanded:
         if self.before_start and not is_reboot:
