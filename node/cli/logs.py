@@ -26,9 +26,24 @@ def logs(directory: str | None, project: str, follow: bool, instance: str) -> No
         click.echo(text, nl=False)
 
 
-def read_output(client: Client, project: str, instance: str, *, follow: bool) -> Iterator[str]:
-    """Yield an instance's output in pieces that are safe to print. With `follow`, wait for more and never end."""
+def read_output(client: Client, project: str, instance: str, *, follow: bool, tail: int | None = None) -> Iterator[str]:
+    """Yield an instance's output in pieces that are safe to print. With `follow`, wait for more and never end.
+
+    Args:
+        tail: Of the output so far, yield only this many of the last lines.
+    """
     cursor = ""
+    if tail is not None:
+        lines: list[str] = []
+        for text, cursor in _read_from(client, project, instance, "", follow=False):  # noqa: B007  # It is used below.
+            lines = "".join([*lines, text]).splitlines(keepends=True)[-tail:] if tail else []
+        yield "".join(lines)
+    if follow or tail is None:
+        yield from (text for text, _next in _read_from(client, project, instance, cursor, follow=follow))
+
+
+def _read_from(client: Client, project: str, instance: str, cursor: str, *, follow: bool) -> Iterator[tuple[str, str]]:
+    """Yield the pieces of output after a cursor, each with the cursor at its end."""
     while True:
         query = urlencode({"project": project, "cursor": cursor, "wait": int(follow)})
         try:
@@ -43,5 +58,5 @@ def read_output(client: Client, project: str, instance: str, *, follow: bool) ->
         text = part["output"].replace("\r", "")
         if sys.stdout.isatty():  # The instance must not control the administrator's terminal.
             text = escape_lines(click.unstyle(text))
-        yield text
         cursor = part["cursor"]
+        yield text, cursor

@@ -20,7 +20,7 @@ def write_stack(directory: Path, document: Mapping[str, Any], files: Mapping[str
 
 def compose(member: Daemon, path: Path, *argv: str, succeeds: bool = True) -> str:
     """Run a subcommand on a Compose file. Return its output, or its errors if it is expected to fail."""
-    done = member.command("compose", *argv, f"--file={path}", check=succeeds)
+    done = member.command("compose", f"--file={path}", *argv, check=succeeds)
     assert succeeds or done.returncode == 1, done
     return (done.stdout if succeeds else done.stderr).decode()
 

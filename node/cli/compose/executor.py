@@ -14,11 +14,11 @@ from lxdnode.node.cli.compose import local_files, plan
 from lxdnode.node.cli.compose.local_files import Content
 from lxdnode.node.cli.compose.model import IMAGE, PENDING, PULLED, Json, Service, Site, Stack
 from lxdnode.node.cli.compose.plan import Step
-from lxdnode.node.cli.compose.project import Project
+from lxdnode.node.cli.compose.project import POLL_INTERVAL, Project, while_busy
 from lxdnode.node.cli.oci_images import image_source
 from lxdnode.node.cli.output import escape_unprintable, progress
 
-_POLL_INTERVAL = 0.25
+_Plan = tuple[Stack, Site, list[Step]]
 _SETTLE_TIME = 1.0
 """Seconds after the last start in which a program that exits at once is noticed."""
 _REPORT_TIME = 10.0
@@ -29,6 +29,9 @@ _MAX_RESTARTS = 3
 
 def delete(project: Project, site: Site, step: Step) -> None:
     """Carry out a step that deletes an object of `site`."""
+    if step.kind == "instance" and site.instances[step.name].get("ephemeral"):
+        project.delete_one_off(step.name)
+        return
     if step.kind == "instance":
         project.stop(site.instances[step.name])
         url = project.url("instances", step.name)
@@ -41,7 +44,18 @@ def delete(project: Project, site: Site, step: Step) -> None:
         url = project.url("networks", network, "forwards", step.name)
     else:
         url = project.url("networks", step.name)
-    project.client.request("DELETE", url)
+    while_busy(partial(project.client.request, "DELETE", url))
+
+
+def pull(project: Project, site: Site, reference: str, instances: Iterable[str]) -> list[str]:
+    """Pull an image for the instances with some names. Return those of them that exist and have another image."""
+    fingerprint = project.pull(reference)
+    outdated = []
+    for name in (name for name in instances if name in site.instances):
+        is_new = site.instances[name]["config"]["volatile.base_image"] != fingerprint
+        project.set_keys(name, {PULLED: fingerprint if is_new else ""})
+        outdated += [name] if is_new else []
+    return outdated
 
 
 def carry_out(steps: Iterable[Step], action: Callable[[Step], None]) -> None:
@@ -56,40 +70,49 @@ def carry_out(steps: Iterable[Step], action: Callable[[Step], None]) -> None:
 
 
 class Executor:
-    """Brings up a stack.
+    """Creates, changes, starts and stops the services of a stack."""
 
-    Args:
-        survey: Returns the stack, what its project has, and the steps that are left, as they are at that moment.
-    """
-
-    def __init__(self, project: Project, survey: Callable[[], tuple[Stack, Site, list[Step]]]) -> None:
+    def __init__(self, project: Project) -> None:
         self._project = project
         self._client = project.client
-        self._survey = survey
         self._started: list[Service] = []
         self._last_start = 0.0
 
-    def up(self, stack: Stack, site: Site, steps: list[Step]) -> None:
-        """Carry out a plan, which is made again whenever more has become known."""
+    def up(self, stack: Stack, site: Site, steps: list[Step], survey: Callable[[], _Plan]) -> None:
+        """Carry out a plan, which is made again whenever more has become known.
+
+        Args:
+            survey: Returns the stack, what its project has, and the steps that are left, as they are at that moment.
+        """
+
+        def remaining() -> _Plan:
+            stack, site, steps = survey()
+            return stack, site, [step for step in steps if step.action != "pull"]
+
+        if pulls := [step for step in steps if step.action == "pull"]:
+            self.run(stack, site, pulls)
+            stack, site, steps = remaining()
         # New instances come first, stopped and without volumes. That downloads their images before anything is
-        # interrupted, and tells their members, addresses, users and VOLUME paths.
+        # interrupted, and tells their members, addresses and VOLUME paths.
         count = max((number for number, step in enumerate(steps, 1) if _is_creation(step)), default=0)
         if count:
-            self._run(stack, site, steps[:count])
-            stack, site, steps = self._survey()
-        self._run(stack, site, [step for step in steps if step.kind != "forward" and not _is_cleanup(step)])
-        # A new NIC has its address now, and a new image may have other users and VOLUME paths.
-        stack, site, steps = self._survey()
-        self._run(stack, site, [step for step in steps if step.action not in ("start", "update")])
-        self._check_started()
+            self.run(stack, site, steps[:count])
+            stack, site, steps = remaining()
+        self.run(stack, site, [step for step in steps if step.kind != "forward" and not _is_cleanup(step)])
+        stack, site, steps = remaining()  # A new NIC has its address now.
+        self.run(stack, site, [step for step in steps if step.action not in ("start", "update")])
+        self.check_started()
 
-    def _run(self, stack: Stack, site: Site, steps: list[Step]) -> None:
+    def run(self, stack: Stack, site: Site, steps: list[Step]) -> None:
+        """Carry out steps as they are."""
         instances = dict(site.instances)
         carry_out(steps, partial(self._step, stack, replace(site, instances=instances), instances))
 
     def _step(self, stack: Stack, site: Site, instances: dict[str, Json], step: Step) -> None:
         if step.action == "delete":
             delete(self._project, site, step)
+        elif step.action == "pull":
+            pull(self._project, site, step.name, [one.instance for one in stack.services if one.image == step.name])
         elif step.kind == "network":
             self._network(stack.networks[step.name], site, step)
         elif step.kind == "volume":
@@ -103,7 +126,13 @@ class Executor:
             elif step.action == "change":
                 self._change(stack, service)
             elif step.action == "update":
-                self._update(service)
+                self._update(stack, site, service)
+            elif step.action == "stop":
+                self._project.stop(site.instances[step.name])
+            elif step.action == "restart":
+                self.await_dependencies(stack, service)
+                self._project.stop(site.instances[step.name])
+                self._start(stack, service)
             else:
                 self._start(stack, service)
 
@@ -140,10 +169,10 @@ class Executor:
 
     def _create_instance(self, stack: Stack, site: Site, service: Service) -> Json:
         _create_host_paths(service)
-        # If `up` ends before the volumes are attached, a reboot must not start the service without its data.
+        # If `up` ends before the volumes are attached, nothing may start the service without its data.
         bare = replace(
             service,
-            config={key: value for key, value in service.config.items() if key != "boot.autostart"},
+            config=service.config | {"security.protection.start": "true"},
             devices={name: device for name, device in service.devices.items() if "pool" not in device},
         )
         config = {IMAGE: service.image}
@@ -155,10 +184,13 @@ class Executor:
                 disk = {"type": "disk", "pool": volume["pool"], "source": volume["name"], "path": "/.placement"}
                 bare.devices["placement"] = disk | {"readonly": "true"}
             # Protection usually comes last. But the volume of a protected instance admits only protected ones.
-            if stack.wants_protection and any(volume.get("used_by") for volume in kept):
+            if stack.wants_protection and not service.is_one_off and any(volume.get("used_by") for volume in kept):
                 config["cluster.failover"] = "true"
         body = plan.merged(bare, {"config": config, "devices": {}})
-        body |= {"name": service.instance, "source": image_source(service.image)}
+        # A one-off gets the image of its service.
+        image = site.image_for(stack.owner.instance_name(service.name), service.image)
+        source = {"type": "image", "fingerprint": image["fingerprint"]} if image else image_source(service.image)
+        body |= {"name": service.instance, "source": source, "ephemeral": service.is_one_off}
         member = site.member if any(other.uses_host for other in stack.services) else ""
         self._project.run(f"Creating {service.instance}", self._project.url("instances", target=member), body)
         return dict(self._project.get("instances", service.instance))
@@ -167,33 +199,48 @@ class Executor:
         _create_host_paths(service)
         instance = self._project.get("instances", service.instance)
         needs_restart = plan.needs_restart(plan.differences(service, instance))
+        was_running = instance["status"] != "Stopped"
         if needs_restart:
             # If this is interrupted, the instance is stopped, and the next plan starts it.
             self._project.stop(instance)
-            instance = self._project.get("instances", service.instance) | {"status": instance["status"]}
+            instance = self._project.get("instances", service.instance)
         body = instance | plan.merged(service, instance)
         has_run = "volatile.last_state.power" in instance["config"]
         if needs_restart and service.is_job and has_run:
             body["config"][PENDING] = "true"
-        self._client.request("PUT", self._project.url("instances", service.instance), body)
-        if needs_restart and instance["status"] != "Stopped" and not service.is_job:
+        while_busy(partial(self._client.request, "PUT", self._project.url("instances", service.instance), body))
+        if needs_restart and was_running and not service.is_job:
             self._start(stack, service)
 
-    def _update(self, service: Service) -> None:
+    def _update(self, stack: Stack, site: Site, service: Service) -> None:
+        """Give an instance its new image and its new settings, which the daemon applies and rolls back as one."""
+        image = site.image_for(service.instance, service.image)
+        if image is None:
+            raise ApiError(f"The image {service.image} has been deleted")
+        _create_host_paths(service)
         if service.is_job:
-            self._project.stop(self._project.get("instances", service.instance))
-            self._project.set_keys(service.instance, {PENDING: "true"})
+            self._project.stop(site.instances[service.instance])
+        elif site.instances[service.instance]["status"] != "Stopped":
+            self.await_dependencies(stack, service)
+        body = plan.patch(service, self._project.get("instances", service.instance))
+        keys = {IMAGE: service.image, PULLED: ""} | ({PENDING: "true"} if service.is_job else {})
+        body["config"] |= keys
+        body["fingerprint"] = image["fingerprint"]
         url = self._project.url("instances", service.instance, "update")
-        self._project.run(f"Updating {service.instance}", url, {"reference": service.image})
-        self._project.set_keys(service.instance, {IMAGE: service.image, PULLED: ""})
+        if not while_busy(partial(self._project.run, f"Updating {service.instance}", url, body))["updated"]:
+            self._change(stack, service)  # It had that image already, as after "lxd-node update".
+            self._project.set_keys(service.instance, keys)
 
-    def _start(self, stack: Stack, service: Service) -> None:
+    def await_dependencies(self, stack: Stack, service: Service) -> None:
+        """Wait until the services that a service needs to be healthy are so, or raise ApiError."""
         for other in stack.services:
-            if service.after.get(other.name) == "service_healthy":
+            if other.name in service.after and service.after[other.name].condition == "service_healthy":
                 with progress(f"Waiting until {other.name} is healthy"):
                     _wait(partial(self._is_healthy, other))
-        if self._project.get("instances", service.instance)["status"] == "Stopped":
-            self._client.request("PUT", self._project.url("instances", service.instance, "state"), {"action": "start"})
+
+    def _start(self, stack: Stack, service: Service) -> None:
+        self.await_dependencies(stack, service)
+        self._project.start(service.instance)
         if service.is_job:
             with progress(f"Waiting until {service.name} has completed"):
                 _wait(partial(self._has_completed, service))
@@ -228,14 +275,15 @@ class Executor:
             raise ApiError(f'"{service.name}" is unhealthy. See "lxd-node health {service.instance}"')
         return bool(state["health"]["status"] == "healthy")
 
-    def _check_started(self) -> None:
+    def check_started(self) -> None:
+        """Raise ApiError if a service that has been started has failed at once."""
         time.sleep(max(0.0, self._last_start + _SETTLE_TIME - time.monotonic()))
         failures = []
         for service in self._started:
             instance = self._project.get("instances", service.instance)
             deadline = time.monotonic() + _REPORT_TIME
             while instance["status"] == "Stopped" and _exit_status(instance) is None and time.monotonic() < deadline:
-                time.sleep(_POLL_INTERVAL)
+                time.sleep(POLL_INTERVAL)
                 instance = self._project.get("instances", service.instance)
             status = _exit_status(instance)
             if status or (status == 0 and instance.get("failure")):
@@ -255,7 +303,7 @@ def _create_host_paths(service: Service) -> None:
 
 def _wait(is_done: Callable[[], bool]) -> None:
     while not is_done():
-        time.sleep(_POLL_INTERVAL)  # Events need a WebSocket, which this client does not speak.
+        time.sleep(POLL_INTERVAL)
 
 
 def _exit_status(instance: Json) -> int | None:

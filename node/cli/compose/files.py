@@ -30,17 +30,20 @@ class Files:
     """The absolute paths of a stack's Compose files, in the order of their merge."""
 
     paths: tuple[Path, ...]
+    env_files: tuple[Path, ...] = ()
+    profiles: tuple[str, ...] = ()
 
     @classmethod
-    def find(cls, given: Sequence[str]) -> "Files":
+    def find(cls, given: Sequence[str], env_files: Sequence[str] = (), profiles: Sequence[str] = ()) -> "Files":
         """Return the given files, else those in COMPOSE_FILE, else the current directory's with its override."""
+        options = (tuple(Path(path).absolute() for path in env_files), tuple(profiles))
         given = given or list(filter(None, _setting(Path.cwd(), "COMPOSE_FILE").split(":")))
         if given:
-            return cls(tuple(Path(path).absolute() for path in given))
+            return cls(tuple(Path(path).absolute() for path in given), *options)
         for path in (Path(name).absolute() for name in _NAMES):
             if path.exists():
                 overrides = (path.with_suffix(f".override{suffix}") for suffix in (".yaml", ".yml"))
-                return cls((path, *[one for one in overrides if one.exists()][:1]))
+                return cls((path, *[one for one in overrides if one.exists()][:1]), *options)
         raise ApiError("The current directory has no compose.yaml or docker-compose.yml. Name the file with --file")
 
     @property
@@ -56,9 +59,10 @@ class Files:
             raise ApiError(f'The name of the stack, "{name}", cannot have variables. Use --name')
         return re.sub("[^a-z0-9_-]", "", name.lower()).lstrip("_-")
 
-    def load(self, stack: str) -> dict[str, Any]:
+    def load(self, stack: str, services: Sequence[str] = ()) -> dict[str, Any]:
         """Return the merged document, without the services of inactive profiles, or raise ApiError."""
         command = ["docker-compose", f"--project-name={stack}", f"--project-directory={self.directory}"]
+        command += [f"--env-file={path}" for path in self.env_files]
         with tempfile.TemporaryDirectory() as temporary:
             for number, path in enumerate(self.paths):
                 text, count = _NAME_LINE.subn("", _read(path))
@@ -79,14 +83,16 @@ class Files:
             if "variable is not set" in line:  # Its other warnings are about what Docker would do.
                 click.echo(escape_unprintable(f"Warning: {line}"), err=True)
         document: dict[str, Any] = _unescape(yaml.safe_load(done.stdout))
-        active = set(_setting(self.directory, "COMPOSE_PROFILES").split(","))
-        services = {
+        defined = document.get("services") or {}
+        active = set(self.profiles or _setting(self.directory, "COMPOSE_PROFILES").split(","))
+        active.update(profile for name in services for profile in defined.get(name, {}).get("profiles") or ())
+        enabled = {
             name: service
-            for name, service in (document.get("services") or {}).items()
+            for name, service in defined.items()
             if not service.get("profiles") or active & {"*", *service["profiles"]}
         }
-        inactive = [name for name in document.get("services") or {} if name not in services]
-        return document | {"services": services, INACTIVE: inactive}
+        inactive = [name for name in defined if name not in enabled]
+        return document | {"services": enabled, INACTIVE: inactive}
 
 
 def _read(path: Path) -> str:

@@ -2,7 +2,7 @@
 
 import hashlib
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -19,7 +19,9 @@ SERVICE = "user.compose.service"
 IMAGE = "user.compose.image"
 """The reference that an instance was created from, or last updated to."""
 PULLED = "user.compose.pulled"
-"""The fingerprint of a newer image that `compose pull` has found."""
+"""The fingerprint of another image that a pull has found for the service."""
+DEPENDS_ON = "user.compose.depends_on"
+"""The `Dependency` on each other service, as JSON. With this key, `start` and `restart` need no Compose file."""
 KEYS = "user.compose.keys"
 DEVICES = "user.compose.devices"
 """The keys and the devices that come from the file, as JSON lists. Any others are the user's, and are kept."""
@@ -36,6 +38,7 @@ COPY = "user.compose.copy"
 SOURCE = "user.compose.source"
 """The path that the volume of a writable bind mount was copied from, relative to the directory of the Compose file."""
 
+_REFERENCE = "oci.reference"
 INACTIVE = "x-inactive-services"
 """The key under which a loaded document has the names of the services of inactive profiles."""
 
@@ -109,7 +112,7 @@ class Site:
         instances: By name. Those of the stack have their `state`.
         forwards: Those of the stack's networks, each with the name of its `network`.
         addresses: The addresses on overlays, by (network, instance).
-        accounts: The text of /etc/passwd and /etc/group, by (instance, `passwd` or `group`), where it is needed.
+        images: Those that were pulled from a registry, newest first.
     """
 
     project: Mapping[str, str] = field(default_factory=dict)
@@ -122,7 +125,26 @@ class Site:
     networks: Mapping[str, Json] = field(default_factory=dict)
     forwards: tuple[Json, ...] = ()
     addresses: Mapping[tuple[str, str], list[str]] = field(default_factory=dict)
-    accounts: Mapping[tuple[str, str], str] = field(default_factory=dict)
+    images: tuple[Json, ...] = ()
+
+    def image_for(self, instance: str, reference: str) -> Json | None:
+        """Return the local image of a reference that the instance of this name is to get, or None if there is none."""
+        config = self.instances.get(instance, {}).get("config", {})
+        preferred = config.get(PULLED) or config.get("volatile.base_image")
+        images = [image for image in self.images if image["properties"].get(_REFERENCE) == reference]
+        # The newest may be wrong: a tag can return to an older image, and a cached one is updated without being asked.
+        return min(images, key=lambda image: image["fingerprint"] != preferred, default=None)
+
+    def is_outdated(self, instance: str, reference: str) -> bool:
+        """Return whether an instance exists, and has another image than its service now names or has pulled."""
+        if instance not in self.instances:
+            return False
+        config = self.instances[instance]["config"]
+        if config.get(IMAGE) != reference:
+            return True
+        image = self.image_for(instance, reference)
+        is_pulled = image is not None and image["fingerprint"] == config.get(PULLED)
+        return is_pulled and config[PULLED] != config["volatile.base_image"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -151,27 +173,41 @@ class Volume:
     text: str = ""
 
 
+class Dependency(NamedTuple):
+    """An entry of `depends_on`. With `restart`, the service is restarted after the one that it depends on."""
+
+    condition: str = "service_started"
+    restart: bool = False
+
+
+def is_awaited_job(service: str, dependencies: Iterable[Mapping[str, Dependency]]) -> bool:
+    """Return whether any service waits for the completion of `service`, given the dependencies of each."""
+    return any(after.get(service, Dependency()).condition == "service_completed_successfully" for after in dependencies)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Service:
     """A service and its instance.
 
     Attributes:
-        after: The condition of each service that it depends on, such as `service_healthy`.
+        after: The services that it depends on, by name.
         is_job: Another service waits for its completion.
         volumes: The names of the volumes that it mounts, including external ones.
         uses_host: It mounts a path of the client's host, which ties the whole stack to that member.
+        is_one_off: The instance is the temporary container of `compose run`.
     """
 
     name: str
     instance: str
-    image: str
-    config: dict[str, str]
-    devices: Devices
-    after: dict[str, str]
-    is_job: bool
-    always_pulls: bool
-    volumes: tuple[str, ...]
-    uses_host: bool
+    image: str = ""
+    config: dict[str, str] = field(default_factory=dict)
+    devices: Devices = field(default_factory=dict)
+    after: dict[str, Dependency] = field(default_factory=dict)
+    is_job: bool = False
+    always_pulls: bool = False
+    volumes: tuple[str, ...] = ()
+    uses_host: bool = False
+    is_one_off: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -183,7 +219,8 @@ class Stack:
         networks: The configuration of each overlay, by name.
         forward: The forward of the external address as in the API, with the name of its `network`.
         notes: Where the result differs from Docker's.
-        inactive: The instance names of the services of inactive profiles, which are left as they are.
+        inactive: The instance names of the services that are left as they are: those of inactive profiles, and those
+            that the command has not named.
         wants_protection: The stack is to be protected, or to stay so.
     """
 

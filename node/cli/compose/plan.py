@@ -17,10 +17,8 @@ from lxdnode.node.cli.compose.model import (
     ADDRESS,
     COPY,
     DEVICES,
-    IMAGE,
     KEYS,
     PENDING,
-    PULLED,
     RESUME,
     SERVICE,
     STACK,
@@ -33,8 +31,8 @@ from lxdnode.node.cli.compose.model import (
     Stack,
 )
 
-Action = Literal["create", "change", "update", "start", "delete"]
-Kind = Literal["network", "instance", "volume", "forward"]
+Action = Literal["pull", "create", "change", "update", "start", "restart", "stop", "delete"]
+Kind = Literal["image", "network", "instance", "volume", "forward"]
 
 _LIVE_KEYS = ("boot.", "cluster.", "healthcheck", "limits.cpu", "limits.memory", "limits.processes", "stack.", "user.")
 """The beginnings of the keys whose change needs no restart."""
@@ -65,7 +63,13 @@ def owned_instances(owner: Owner, site: Site) -> dict[str, Json]:
 def other_instances(owner: Owner, site: Site) -> dict[str, Json]:
     """Return the instances that are in a stack but did not come from its Compose file under this name, by name."""
     in_stack = (found for found in site.instances.values() if found["config"].get(STACK) == owner.stack)
-    return {instance["name"]: instance for instance in in_stack if not owner.owns(instance)}
+    return {found["name"]: found for found in in_stack if not owner.owns(found) and not found.get("ephemeral")}
+
+
+def one_offs(owner: Owner, site: Site) -> dict[str, Json]:
+    """Return the temporary containers that run beside a stack, by name."""
+    ephemeral = (found for found in site.instances.values() if found.get("ephemeral"))
+    return {found["name"]: found for found in ephemeral if found["config"].get(STACK) == owner.stack}
 
 
 def _is_from_protect(owner: Owner, site: Site, forward: Json) -> bool:
@@ -132,6 +136,19 @@ def differences(service: Service, instance: Json) -> list[str]:
     return names
 
 
+def patch(service: Service, instance: Json) -> Json:
+    """Return only the `config` and `devices` that have to change. Those that have to go are empty."""
+    wanted = merged(service, instance)
+    return {
+        part: {
+            key: wanted[part].get(key, empty)
+            for key in wanted[part].keys() | instance[part].keys()
+            if wanted[part].get(key) != instance[part].get(key)
+        }
+        for part, empty in (("config", ""), ("devices", {}))
+    }
+
+
 def needs_restart(changes: list[str]) -> bool:
     """Return whether any of these `differences` takes effect only at a start."""
     return not all(name.startswith(_LIVE_KEYS) for name in changes)
@@ -173,7 +190,7 @@ def members(stack: Stack, site: Site) -> set[str]:
 def _conflicts(stack: Stack, site: Site) -> list[str]:
     problems = []
     for kind, names, present in (
-        ("instance", [service.instance for service in stack.services], site.instances),
+        ("instance", [service.instance for service in stack.services if not service.is_one_off], site.instances),
         ("volume", list(stack.volumes), site.volumes),
         ("network", list(stack.networks), site.networks),
     ):
@@ -214,33 +231,56 @@ def _second_writers(stack: Stack, site: Site) -> list[str]:
         f"{service.name} would write to the data in {path} together with {name}, which is not in the file. "
         "Pass --remove-orphans, or put that service back"
         for service in stack.services
-        if service.instance not in site.instances
+        if service.instance not in site.instances and not service.is_one_off
         for name, orphan in orphans(stack, site).items()
         for _source, path in sorted(written(service.devices) & written(orphan["devices"]))
     ]
 
 
-def _service_steps(service: Service, instance: Json | None) -> list[Step]:
-    if instance is None:
-        return [Step("start", "instance", service.instance)]
-    steps = []
-    config = instance["config"]
-    changes = differences(service, instance)
-    if changes:
-        steps.append(Step("change", "instance", service.instance, ", ".join(changes)))
-    is_outdated = config.get(IMAGE) != service.image or config.get(PULLED, "") not in (
-        "",
-        config["volatile.base_image"],
-    )
-    if is_outdated or service.always_pulls:
-        steps.append(Step("update", "instance", service.instance, service.image))
+def has_completed(instance: Json) -> bool:
+    """Return whether the instance of a job has exited with status 0 since it was last changed."""
     is_stopped = instance["status"] == "Stopped"
-    if service.is_job:
-        has_completed = is_stopped and instance["state"].get("exit_status") == 0 and PENDING not in config
-        must_start = not has_completed or is_outdated or needs_restart(changes) or service.always_pulls
-    else:
-        must_start = is_stopped
-    return steps + ([Step("start", "instance", service.instance)] if must_start else [])
+    return is_stopped and instance["state"].get("exit_status") == 0 and PENDING not in instance["config"]
+
+
+def _pull_steps(stack: Stack, site: Site) -> list[Step]:
+    """Return the pulls that come before anything is interrupted. The creation of an instance pulls by itself."""
+    references = (
+        service.image
+        for service in stack.services
+        if service.always_pulls
+        or (site.is_outdated(service.instance, service.image) and not site.image_for(service.instance, service.image))
+    )
+    return [Step("pull", "image", reference) for reference in dict.fromkeys(references)]
+
+
+def _service_steps(service: Service, site: Site, restarted: set[str]) -> list[Step]:
+    """Return the steps for one service.
+
+    Args:
+        restarted: The names of the services that earlier steps restart. This service is added if it is one.
+    """
+    instance = site.instances.get(service.instance)
+    start = [] if service.is_one_off else [Step("start", "instance", service.instance)]
+    if instance is None:
+        return start
+    steps = []
+    changes = differences(service, instance)
+    is_outdated = site.is_outdated(service.instance, service.image)
+    if is_outdated:
+        steps.append(Step("update", "instance", service.instance, ", ".join([service.image, *changes])))
+    elif changes:
+        steps.append(Step("change", "instance", service.instance, ", ".join(changes)))
+    is_replaced = is_outdated or needs_restart(changes)
+    is_stopped = instance["status"] == "Stopped"
+    causes = sorted(name for name, dependency in service.after.items() if dependency.restart and name in restarted)
+    if is_replaced:
+        restarted.add(service.name)
+    elif causes and not is_stopped and not service.is_job:
+        restarted.add(service.name)
+        steps.append(Step("restart", "instance", service.instance, f"after {', '.join(causes)}"))
+    must_start = is_replaced or not has_completed(instance) if service.is_job else is_stopped
+    return steps + (start if must_start else [])
 
 
 def up(stack: Stack, site: Site, *, remove_orphans: bool = False) -> list[Step]:
@@ -254,7 +294,7 @@ def up(stack: Stack, site: Site, *, remove_orphans: bool = False) -> list[Step]:
     if problems:
         raise Refused(problems)
     owner = stack.owner
-    steps = []
+    steps = _pull_steps(stack, site)
     for name, config in stack.networks.items():
         if name not in site.networks:
             steps.append(Step("create", "network", name))
@@ -265,6 +305,7 @@ def up(stack: Stack, site: Site, *, remove_orphans: bool = False) -> list[Step]:
         steps += [Step("delete", "instance", name) for name in left]
         left = {}
     left |= {name: one for name, one in site.instances.items() if name in stack.inactive}
+    left |= one_offs(owner, site)
     steps += [
         Step("create", "instance", one.instance, one.image)
         for one in stack.services
@@ -273,8 +314,9 @@ def up(stack: Stack, site: Site, *, remove_orphans: bool = False) -> list[Step]:
     for name, volume in stack.volumes.items():
         if name not in site.volumes:
             steps.append(Step("create", "volume", name, f"a copy of {volume.content.path}" if volume.content else ""))
+    restarted = set[str]()
     for service in stack.services:
-        steps += _service_steps(service, site.instances.get(service.instance))
+        steps += _service_steps(service, site, restarted)
     steps += _forward_steps(stack, site)
     in_use = {value for one in left.values() for device in one["devices"].values() for value in device.values()}
     in_use |= {part for value in in_use for part in value.split("/")}
@@ -322,13 +364,18 @@ def _forward_steps(stack: Stack, site: Site) -> list[Step]:
             present = forward
         elif forward in own:
             steps.append(Step("delete", "forward", forward["listen_address"]))
-    if wanted and (present is None or not stack.owner.owns(present) or _bound_ports(present) != wanted["ports"]):
+    if wanted and (present is None or not stack.owner.owns(present) or not _has_ports(present, wanted["ports"])):
         ports = ", ".join(f"{port['listen_port']}/{port['protocol']}" for port in wanted["ports"])
         steps.append(Step("change" if present else "create", "forward", wanted["listen_address"], ports))
     return steps
 
 
-def _bound_ports(forward: Json) -> list[Json]:
+def _has_ports(forward: Json, ports: list[Json]) -> bool:
+    present = bound_ports(forward)
+    return len(present) == len(ports) and all(port in present for port in ports)
+
+
+def bound_ports(forward: Json) -> list[Json]:
     """Return a forward's ports without their target addresses, which the daemon fills in."""
     return [{key: value for key, value in port.items() if key != "target_address"} for port in forward["ports"]]
 
@@ -343,7 +390,7 @@ def networks_in_use(owner: Owner, site: Site) -> dict[str, list[str]]:
     Deleting a network would delete the forwards that the user has added to it.
     """
     own = _all_forwards(owner, site)
-    instances = owned_instances(owner, site)
+    instances = owned_instances(owner, site) | one_offs(owner, site)
     found = {}
     for name, network in site.networks.items():
         paths = (urlsplit(url).path.split("/") for url in network.get("used_by") or ())
@@ -372,6 +419,6 @@ def down(owner: Owner, site: Site, *, with_data: bool, external: Collection[str]
     site = replace(site, volumes={name: one for name, one in site.volumes.items() if name not in external})
     return [
         *(Step("delete", "forward", forward["listen_address"]) for forward in _all_forwards(owner, site)),
-        *(Step("delete", "instance", name) for name in owned_instances(owner, site)),
+        *(Step("delete", "instance", name) for name in one_offs(owner, site) | owned_instances(owner, site)),
         *_cleanup(owner, site, with_data=with_data),
     ]

@@ -1,18 +1,46 @@
 """Read and change the objects of one project through the API."""
 
-from collections.abc import Collection, Mapping
-from typing import Any
+import re
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+from typing import Any, TypeVar
 from urllib.parse import quote, urlencode
 
+from lxdnode.drivers.oci.process import MAX_DATABASE_SIZE
 from lxdnode.node.cli import protect
 from lxdnode.node.cli.client import ApiError, Client
 from lxdnode.node.cli.compose import plan
-from lxdnode.node.cli.compose.model import GRACE, SERVICE, Json, Owner, Site
+from lxdnode.node.cli.compose.model import GRACE, Json, Owner, Site
+from lxdnode.node.cli.oci_images import image_source
 from lxdnode.node.cli.output import progress
 
+T = TypeVar("T")
 _DEFAULT_GRACE = 10
-_MAX_ACCOUNTS_SIZE = 4 << 20
-"""Bytes to read of /etc/passwd and /etc/group, which a container can make larger than the host's memory."""
+_BUSY_TIMEOUT = 60.0
+"""Seconds for which a request is repeated while its instance is being started or stopped by someone else."""
+POLL_INTERVAL = 0.25
+"""Seconds between two looks at an instance. Events need a WebSocket, which this client does not speak."""
+
+
+def while_busy(request: Callable[[], T]) -> T:
+    """Send a request, and repeat it while an automatic restart has its instance."""
+    deadline = time.monotonic() + _BUSY_TIMEOUT
+    while True:
+        try:
+            return request()
+        except ApiError as error:
+            if not re.search('is busy running a "(start|stop|restart)"', str(error)) or time.monotonic() > deadline:
+                raise
+        time.sleep(POLL_INTERVAL)
+
+
+def _is_pulled(image: Json) -> bool:
+    source = image.get("update_source") or {}
+    reference = f"{source.get('server', '').removeprefix('https://')}/{source.get('alias')}"
+    return source.get("protocol") == "oci" and reference == image["properties"].get("oci.reference")
 
 
 class Project:
@@ -50,37 +78,69 @@ class Project:
         url = self.url("storage-pools", volume["pool"], "volumes", "custom", volume["name"], target=member)
         self.client.request("PATCH", url, {"config": keys})
 
+    def pull(self, reference: str) -> str:
+        """Download the image that a reference names now, unless the project has it. Return its fingerprint."""
+        body = {"source": image_source(reference)}
+        return str(self.run(f"Pulling {reference}", self.url("images"), body)["fingerprint"])
+
+    def start(self, name: str) -> None:
+        """Start an instance, unless it is running or an automatic restart gets there first."""
+        url = self.url("instances", name, "state")
+        if self.client.request("GET", url)["status"] != "Stopped":
+            return
+        try:
+            while_busy(partial(self.client.request, "PUT", url, {"action": "start"}))
+        except ApiError as error:
+            if "is already running" not in str(error):
+                raise
+
     def stop(self, instance: Json) -> None:
-        """Stop an instance as Docker does: by its stop signal, and by force after its grace period."""
+        """Stop an instance as Docker does: by its stop signal, and by force after its grace period.
+
+        That also cancels an automatic restart.
+        """
         url = self.url("instances", instance["name"], "state")
         timeout = int(instance["config"].get(GRACE) or _DEFAULT_GRACE)
         for body in ({"timeout": max(timeout, 1)}, {"force": True}):
-            if self.client.request("GET", url)["status"] == "Stopped":
+            if self._stays_stopped(url):
                 return
             try:
-                self.client.request("PUT", url, {"action": "stop", **body})
-            except ApiError:
-                if "force" in body and self.client.request("GET", url)["status"] != "Stopped":
+                while_busy(partial(self.client.request, "PUT", url, {"action": "stop", **body}))
+                return
+            except ApiError as error:
+                if "is already stopped" in str(error):
+                    return
+                if "force" in body and not self._stays_stopped(url):
                     raise
 
-    def observe(self, named_users: Collection[str] = ()) -> Site:
-        """Return what the project has.
+    def _stays_stopped(self, state_url: str) -> bool:
+        state = self.client.request("GET", state_url)
+        return state["status"] == "Stopped" and not (state.get("failure") or {}).get("is_restarting")
 
-        Args:
-            named_users: The services whose /etc/passwd and /etc/group are needed.
-        """
+    def delete_one_off(self, name: str) -> None:
+        """Kill and delete a one-off container, if it still exists. The daemon deletes one that has run."""
+        url = self.url("instances", name)
+        with suppress(ApiError):  # It is stopped or gone. Otherwise, the deletion reports the problem.
+            self.client.request("PUT", self.url("instances", name, "state"), {"action": "stop", "force": True})
+        try:
+            if self.client.exists(url):
+                while_busy(partial(self.client.request, "DELETE", url))
+        except ApiError:
+            if self.client.exists(url):
+                raise
+
+    def observe(self) -> Site:
+        """Return what the project has."""
         owns = self.owner.owns
         server = self.client.request("GET", "/1.0")
         is_clustered = server["environment"]["server_clustered"]
         profile = self.get("profiles", "default")["devices"]
         pool = next((one["pool"] for one in profile.values() if one.get("path") == "/" and "pool" in one), "")
         instances = {one["name"]: one for one in self.get("instances", recursion="1")}
-        accounts: dict[tuple[str, str], str] = {}
-        for name, instance in instances.items():
-            if owns(instance):
-                instance["state"] = self._state(instance)
-                if instance["config"].get(SERVICE) in named_users:
-                    accounts |= {(name, table): self._read(name, f"/etc/{table}") for table in ("passwd", "group")}
+        for instance in filter(owns, instances.values()):
+            instance["state"] = self._state(instance)
+        # Any client can set an image's properties, but only a pull sets its source.
+        images = [one for one in self.get("images", recursion="1") if _is_pulled(one)]
         # Members can have volumes of the same name. The stack's own comes last, and so replaces the others.
         volumes = sorted(self.get("storage-volumes", "custom", recursion="1"), key=owns)
         networks = {one["name"]: one for one in self.get("networks", recursion="1") if one["managed"]}
@@ -106,17 +166,18 @@ class Project:
             networks=networks,
             forwards=tuple(forwards),
             addresses=addresses,
-            accounts=accounts,
+            images=tuple(sorted(images, key=lambda image: datetime.fromisoformat(image["uploaded_at"]), reverse=True)),
         )
 
     def _state(self, instance: Json) -> Json:
         """Return an instance's state, which is empty if its member is offline."""
         return {} if instance["status"] == "Error" else dict(self.get("instances", instance["name"], "state"))
 
-    def _read(self, instance: str, path: str) -> str:
+    def read_accounts(self, instance: str, path: str) -> str:
+        """Return the text of an instance's /etc/passwd or /etc/group, or "" if it has no such file."""
         try:
             url = self.url("instances", instance, "files", path=path)
-            return self.client.fetch(url, _MAX_ACCOUNTS_SIZE).decode(errors="replace")
+            return self.client.fetch(url, MAX_DATABASE_SIZE).decode(errors="replace")
         except ApiError as error:
             if error.code != 404:
                 raise

@@ -116,17 +116,8 @@ def command(service: Json) -> Keys:
     return {key: value for key, value in (("oci.entrypoint", entrypoint), ("oci.command", arguments)) if value}
 
 
-def user(text: str, passwd: str | None, group: str | None) -> Keys:
-    """Return the keys for `user`. Names are looked up in the image's files, and are left out without those."""
-    keys = {}
-    for key, name, table in zip(("oci.uid", "oci.gid"), text.split(":"), (passwd, group), strict=False):
-        rows = (line.split(":") for line in (table or "").splitlines())
-        number = name if name.isdigit() else next((row[2] for row in rows if row[0] == name and row[2:]), "")
-        if name and not number and table is not None:
-            raise ValueError(f'the image has no user or group "{name}". Use a number')
-        if number:
-            keys[key] = number
-    return keys
+def _user(text: object) -> Keys:
+    return {key: name for key, name in zip(("oci.uid", "oci.gid"), str(text).split(":"), strict=False) if name}
 
 
 def restart(policy: str, *, is_job: bool) -> Keys:
@@ -234,10 +225,11 @@ _TRANSLATIONS: dict[str, Callable[[Any], Keys]] = {
     "stop_grace_period": lambda duration: {GRACE: str(seconds(duration))},
     "sysctls": _prefixed("linux.sysctl."),
     "ulimits": _ulimits,
+    "user": _user,
     "working_dir": lambda path: {"oci.cwd": path},
 }
 _ELSEWHERE = """command configs container_name depends_on entrypoint extra_hosts hostname image links networks ports
-profiles restart secrets tmpfs user volumes""".split()
+profiles restart secrets tmpfs volumes""".split()
 _SATISFIED = ("expose", "shm_size", "stdin_open", "tty")
 """A network reaches all ports, /dev/shm has no size of its own, and the console is a terminal."""
 DEFAULTS = {"oci.init": "false"}
@@ -247,7 +239,7 @@ DEFAULTS = {"oci.init": "false"}
 def simple_settings(service: Json) -> Iterator[str]:
     """Yield the names of a service's settings that `translate` is responsible for, including unknown ones."""
     for name, value in service.items():
-        is_set = bool(value) or (name == "scale" and value == 0)
+        is_set = bool(value) or (name in ("scale", "user") and value == 0)
         if is_set and name not in (*_ELSEWHERE, *_SATISFIED) and not name.startswith("x-"):
             yield name
 

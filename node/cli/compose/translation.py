@@ -1,7 +1,7 @@
 """Translate a normalized Compose document into a `Stack`, or refuse it with all of its problems.
 
-Nothing here has an effect. Three things are known only once an instance exists: its addresses, its image's `VOLUME`
-paths and its image's users. Until then they are left out, so `up` translates again after creating the instances.
+Nothing here has an effect. An instance's addresses are known only once it exists, and an image's `VOLUME` paths only
+once it is pulled. Until then they are left out, so `up` translates again after creating the instances.
 """
 
 import json
@@ -22,12 +22,14 @@ from lxdnode.node.cli.compose.local_files import FILE, Content, LocalFiles
 from lxdnode.node.cli.compose.model import (
     ADDRESS,
     COPY,
+    DEPENDS_ON,
     DEVICES,
     GRACE,
     INACTIVE,
     SERVICE,
     SOURCE,
     STACK,
+    Dependency,
     Json,
     Options,
     Refused,
@@ -36,6 +38,7 @@ from lxdnode.node.cli.compose.model import (
     Stack,
     Volume,
     digest,
+    is_awaited_job,
 )
 
 Mount = application_spec.Volume | Tmpfs
@@ -63,9 +66,11 @@ def _is_of_kernel(path: str) -> bool:
     return path == "/" or any(_is_below(path, parent) for parent in _KERNEL_PATHS)
 
 
-def _dependencies(service: Json) -> dict[str, str]:
-    linked = {link.partition(":")[0]: "service_started" for link in service.get("links") or ()}
-    return linked | {name: entry["condition"] for name, entry in (service.get("depends_on") or {}).items()}
+def _dependencies(service: Json) -> dict[str, Dependency]:
+    found = {link.partition(":")[0]: Dependency() for link in service.get("links") or ()}
+    for name, entry in (service.get("depends_on") or {}).items():
+        found[name] = Dependency(entry["condition"], bool(entry.get("restart")))
+    return found
 
 
 def _memberships(service: Json) -> dict[str, Json]:
@@ -88,6 +93,7 @@ class _Translation:
         self._volumes: dict[str, Volume] = {}
         self._networks: dict[str, dict[str, str]] = {}
         self._forwarded: list[Json] = []
+        self._images: dict[str, str] = {}
         self._ports = {name: self._read_ports(name) for name in self._services}
         self._entries = {name: self._read_mounts(name) for name in self._services}
         self._copied = {
@@ -161,12 +167,10 @@ class _Translation:
     def _service(self, name: str, depth: int) -> Service:
         service = self._services[name]
         instance = self._owner.instance_name(name)
-        conditions = {_dependencies(other).get(name) for other in self._services.values()}
-        is_job = "service_completed_successfully" in conditions
-        image = ""
+        is_job = is_awaited_job(name, map(_dependencies, self._services.values()))
         with self._at(name, "image"):
             if not service.get("build"):
-                image = str(Reference.parse(service.get("image") or ""))
+                self._images[name] = str(Reference.parse(service.get("image") or ""))
         after = _dependencies(service)
         for other in sorted(after.keys() - self._services):
             del after[other]
@@ -174,6 +178,8 @@ class _Translation:
                 self._problems.append(f'{name}.depends_on: "{other}" is not active. Set COMPOSE_PROFILES')
         config = self._config(name, is_job) | {"boot.autostart.priority": str(100 - depth)}
         config["boot.stop.priority"] = str(depth)
+        if after:
+            config[DEPENDS_ON] = json.dumps(after, sort_keys=True)
         if any(map(self._is_forwarded, self._ports[name])):
             config[ADDRESS] = self._options.address
         mounts, host_disks = self._mounts(name)
@@ -184,7 +190,7 @@ class _Translation:
         return Service(
             name=name,
             instance=instance,
-            image=image,
+            image=self._images.get(name, ""),
             config=config | self._owner.keys(instance) | {SERVICE: name, STACK: self._owner.stack},
             devices=devices,
             after=after,
@@ -203,9 +209,6 @@ class _Translation:
                 config |= settings.translate(setting, service[setting])
         with self._at(name, "command"):
             config |= settings.command(service)
-        with self._at(name, "user"):
-            tables = (self._site.accounts.get((instance, table)) for table in ("passwd", "group"))
-            config |= settings.user(str(service.get("user") or ""), *tables)
         with self._at(name, "restart"):
             config |= settings.restart(service.get("restart") or "", is_job=is_job)
         self._notes += [f"{name}: {setting} has no effect" for setting in settings.without_effect(service)]
@@ -506,8 +509,12 @@ class _Translation:
         return [str(PurePosixPath("/", one["path"])) for one in added if one.get("source") and one.get("path")]
 
     def _image_volumes(self, name: str) -> list[str]:
-        config = self._site.instances.get(self._owner.instance_name(name), {}).get("config", {})
-        paths = json.loads(config.get("image.oci.config") or "{}").get("Volumes") or ()
+        instance = self._owner.instance_name(name)
+        defaults = self._site.instances.get(instance, {}).get("config", {}).get("image.oci.config")
+        reference = self._images.get(name, "")
+        if self._site.is_outdated(instance, reference) and (image := self._site.image_for(instance, reference)):
+            defaults = image["properties"].get("oci.config")
+        paths = json.loads(defaults or "{}").get("Volumes") or ()
         return sorted({str(PurePosixPath("/", path)) for path in paths} - {"/"})
 
     def _mount(self, name: str, entry: Json) -> Mount | dict[str, str]:

@@ -116,8 +116,8 @@ def test_shared_volume_and_several_networks(cluster: Cluster, shell_image: str, 
     assert run_in(cluster[1], "tiers-app", "wget -qO- db; wget -qO- front; grep -c far /etc/hosts") == "shellapp1"
     run_in(cluster[1], "tiers-app", "echo new >/www/index.html")
     assert run_in(cluster[1], "tiers-front", "cat /www/index.html; ! wget -T 1 -qO- db") == "new"
-    config = cluster[1].get("/1.0/instances/tiers-db")["config"]
-    assert (config["oci.uid"], config["oci.gid"]) == ("999", "33")
+    owners = run_in(cluster[1], "tiers-db", "stat -c %u:%g /proc/$(pidof httpd)")
+    assert owners == "999:33"
     assert "Nothing to change" in compose(cluster[2], path, "up")
 
     # The data is found again, on whichever member has it.

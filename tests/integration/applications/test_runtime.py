@@ -372,8 +372,8 @@ def test_compose_reads_only_the_beginning_of_huge_account_files(server: Daemon, 
     owner = Owner("huge")
     launch(server, registry, "huge-web", shell(), config=owner.keys("huge-web") | {SERVICE: "web"})
     run_in(server, "huge-web", "truncate -s 64M /etc/passwd; : >/etc/group")
-    accounts = Project(api_client.Client(server.directory), owner).observe(["web"]).accounts
-    assert [len(accounts["huge-web", table]) for table in ("passwd", "group")] == [4 << 20, 0]
+    project = Project(api_client.Client(server.directory), owner)
+    assert [len(project.read_accounts("huge-web", f"/etc/{table}")) for table in ("passwd", "group")] == [1 << 20, 0]
 
 
 @pytest.mark.slow

@@ -68,6 +68,11 @@ def brought_up(stack: Stack, site: Site = SITE) -> Site:
     )
 
 
+def image_of(fingerprint: str, tag: str = "latest", **defaults: object) -> Json:
+    properties = {"oci.reference": f"docker.io/library/app:{tag}", "oci.config": json.dumps(defaults)}
+    return {"fingerprint": fingerprint, "properties": properties}
+
+
 def outline(steps: list[plan.Step]) -> list[str]:
     return [f"{step.action} {step.name if step.kind == 'instance' else step.kind}" for step in steps]
 
@@ -86,6 +91,7 @@ def disks(stack: Stack, service: int = 0) -> dict[str, dict[str, str]]:
         ({"entrypoint": [], "command": ["d"]}, {"oci.entrypoint": "d", "oci.command": None}),
         ({"environment": {"A": "1", "B": None}}, {"environment.A": "1", "environment.B": None}),
         ({"environment": {"B": "", "A": "", "C": 0}}, {"oci.empty_variables": "A B", "environment.C": "0"}),
+        ({"user": "bob"}, {"oci.uid": "bob", "oci.gid": None}),
         ({"user": "5:6"}, {"oci.uid": "5", "oci.gid": "6"}),
         ({"restart": "always"}, {"boot.autorestart": "true", "boot.autostart": "true"}),
         ({"restart": "unless-stopped"}, {"boot.autorestart": "true", "boot.autostart": None}),
@@ -138,7 +144,6 @@ def test_ports_of_both_versions(entry: Any, port: Port) -> None:
         ({"networks": {"n": {"ipv4_address": "10.0.0.2"}}}, {}, "ipv4_address"),
         ({"secrets": [{"source": "s"}]}, {"top": {"secrets": {"s": {"environment": "S"}}}}, "environment"),
         ({"links": ["web"]}, {}, "cycle"),
-        ({"user": "bob"}, {"site": replace(SITE, accounts={("shop-web", "passwd"): ""})}, '"bob"'),
         ({"ports": ["80:80"]}, {"site": RESTRICTED}, "Use --address"),
         ({"volumes": ["/srv:/a"]}, {"site": RESTRICTED}, "cannot mount /srv"),
         ({"volumes": ["/srv:/a"]}, {"is_remote": True}, "not of this machine"),
@@ -319,11 +324,13 @@ WEB = AFTER_JOB | {"environment": {"A": "1"}, "volumes": ["/shop/data:/data", "/
     ("web", "job", "version", "steps"),
     [
         ({"environment": {}}, {}, "1", ["change shop-web"]),
-        ({"image": "app:2"}, {}, "1", ["update shop-web"]),
+        ({"image": "app:2"}, {}, "1", ["pull image", "update shop-web"]),
+        ({"image": "app:2", "environment": {}}, {}, "1", ["pull image", "update shop-web"]),
+        ({"pull_policy": "always"}, {}, "1", ["pull image"]),
         ({"volumes": ["/shop/a.conf:/a:ro"]}, {}, "1", ["change shop-web"]),
         ({}, {}, "2", ["create volume", "change shop-web", "delete volume"]),
         ({}, {"command": "new"}, "1", ["change shop-job", "start shop-job"]),
-        ({}, {"image": "app:2"}, "1", ["update shop-job", "start shop-job"]),
+        ({}, {"image": "app:2"}, "1", ["pull image", "update shop-job", "start shop-job"]),
         ({}, {"mem_limit": "1g"}, "1", ["change shop-job"]),
     ],
 )
@@ -347,7 +354,7 @@ def test_only_what_differs_is_changed(web: Json, job: Json, version: str, steps:
 )
 def test_plan_continues_from_any_state(name: str, fields: Json, keys: Json, steps: list[str]) -> None:
     stack = stack_of({"web": WEB, "job": {}})
-    site = brought_up(stack)
+    site = replace(brought_up(stack), images=(image_of("c"), image_of("b"), image_of("a")))
     site.instances[name].update(fields)
     site.instances[name]["config"].update(keys)
     assert outline(plan.up(stack, site)) == steps

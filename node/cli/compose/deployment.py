@@ -1,0 +1,272 @@
+"""The commands that read a Compose file and create or delete what it describes."""
+
+import json
+from collections.abc import Callable, Sequence
+from functools import partial
+from ipaddress import ip_address
+from typing import Any
+
+import click
+
+from lxdnode.drivers.errors import InvalidSetting
+from lxdnode.drivers.oci.reference import Reference
+from lxdnode.node.cli import protect as protection
+from lxdnode.node.cli.arguments import report_change
+from lxdnode.node.cli.client import ApiError
+from lxdnode.node.cli.compose import executor, local_files, plan, selection
+from lxdnode.node.cli.compose.model import INACTIVE, RESUME, SERVICE, Options, Refused, Resumption, Site, Stack
+from lxdnode.node.cli.compose.plan import Step
+from lxdnode.node.cli.compose.target import Target, with_target
+from lxdnode.node.cli.compose.translation import translate
+from lxdnode.node.cli.output import confirm, escape_unprintable, object_format_option, show_object, yes_option
+
+volume_size_option = click.option(
+    "--volume-size", default="", metavar="SIZE", help="The size of each new volume, such as 10GiB."
+)
+
+
+class Survey:
+    """Compares a Compose file with its project. Each call returns the stack, the site and the steps that are left.
+
+    Args:
+        site: What the project has at first.
+        select: Returns the part of the stack that the command is about.
+        services: The services that the command names, which activates their profiles.
+        protect: Whether the stack is to be protected. None leaves it as it is.
+        address: The external address, or "" for none. None leaves it as it is, or as it was before `down`.
+    """
+
+    def __init__(
+        self,
+        target: Target,
+        site: Site,
+        select: Callable[[Stack, Site], Stack],
+        *,
+        services: Sequence[str] = (),
+        protect: bool | None = None,
+        address: str | None = None,
+        volume_size: str = "",
+        remove_orphans: bool = False,
+    ) -> None:
+        project = target.project
+        owner = project.owner
+        files = target.files()
+        self._project = project
+        self._select = select
+        self._remove_orphans = remove_orphans
+        self._document = files.load(owner.stack, services)
+        if address is None:
+            address = plan.present_address(owner, site, self._document["services"])
+            address = address or plan.resumption(owner, site).address
+            if address and not any(map(owner.owns, site.forwards)):
+                _note(
+                    f'the stack has the address {address}, so its ports are published there. --address "" prevents that'
+                )
+        try:
+            address = address and str(ip_address(address))
+        except ValueError as error:
+            raise click.BadParameter(str(error), param_hint="--address") from None
+        self._options = Options(
+            owner=owner,
+            directory=str(files.directory),
+            protect=plan.is_protected(owner, site) if protect is None else protect,
+            address=address,
+            volume_size=volume_size,
+            is_remote=bool(project.client.remote and not project.client.remote.socket),
+        )
+
+    def __call__(self, site: Site | None = None) -> tuple[Stack, Site, list[Step]]:
+        site = site or self._project.observe()
+        stack = self._select(translate(self._document, self._options, site, local_files.LocalFiles()), site)
+        return stack, site, plan.up(stack, site, remove_orphans=self._remove_orphans)
+
+
+@click.command()
+@click.option("--protect/--no-protect", default=None, help='Also do what "lxd-node protect" or "unprotect" does.')
+@click.option("--address", help='The external address for the ports, or "" for the hosts. By default, as before.')
+@volume_size_option
+@click.option("--remove-orphans", is_flag=True, help="Delete the instances of services that are not in the file.")
+@click.option("--no-deps", is_flag=True, help="Leave the services that SERVICES depend on as they are.")
+@click.option("--dry-run", is_flag=True, help="Only show the plan.")
+@click.option(
+    "-d", "--detach", is_flag=True, expose_value=False, help="Accepted, because services always run detached."
+)
+@yes_option
+@click.argument("services", nargs=-1)
+@with_target
+def up(
+    target: Target,
+    protect: bool | None,
+    address: str | None,
+    volume_size: str,
+    remove_orphans: bool,
+    no_deps: bool,
+    dry_run: bool,
+    yes: bool,
+    services: tuple[str, ...],
+) -> None:
+    """Show what differs from the Compose file, change that, and start SERVICES or all in the background.
+
+    Whatever is not supported is refused before anything is created. After a failure, repeat the command to continue.
+    """
+    project = target.project
+    owner = project.owner
+    site = project.observe()
+    was_protected = plan.is_protected(owner, site)
+    if protect is None and plan.resumption(owner, site).is_protected and not was_protected:
+        _note('the stack was protected before "down", and is protected again. --no-protect prevents that')
+        protect = True
+    survey = Survey(
+        target,
+        site,
+        partial(selection.named, names=services, with_needed=not no_deps),
+        services=services,
+        protect=protect,
+        address=address,
+        volume_size=volume_size,
+        remove_orphans=remove_orphans,
+    )
+    stack, site, steps = survey(site)
+    _check_copies(stack, site)
+    orphans = () if remove_orphans else plan.orphans(stack, site)
+    for note in (*stack.notes, *(f"{name} is not in the file. --remove-orphans deletes it" for name in orphans)):
+        _note(note)
+    unprotects = was_protected and not stack.wants_protection
+    first = [f"unprotect stack {owner.stack}"] if unprotects else []
+    last = [f"protect stack {owner.stack}"] if stack.wants_protection and not was_protected else []
+    _show_plan([*first, *steps, *last])
+    if not dry_run and any((step.action, step.kind) == ("delete", "instance") for step in steps):
+        confirm(project.client, f"Carry this out in project {owner.project}?", yes, is_routine=True)
+    if unprotects and not dry_run:  # First, because the file may now ask for what cannot fail over.
+        protection.switch_off(project.client, owner.project, min(plan.owned_instances(owner, site)))
+    if steps and not dry_run:
+        executor.Executor(project).up(stack, site, steps, survey)
+        report_change(f"Brought up {owner.stack}", owner.project)
+        stack, site, _steps = survey()
+    # Last, so that the first replica and backup have the data. A stack whose services were all replaced needs it too.
+    if not dry_run and (protect or (stack.wants_protection and not plan.is_protected(owner, site))):
+        operation = protection.begin(project.client, owner.project, stack.services[0].instance, {})
+        protection.finish(project.client, owner.project, operation)
+    for volume in () if dry_run or services else plan.data_volumes(owner, site):
+        if RESUME in volume["config"]:
+            project.set_volume_keys(site, volume, {RESUME: ""})
+    for name in () if services else plan.unused_volumes(stack, site):
+        pool = project.client.prefix + site.volumes[name]["pool"]
+        command = f"lxc storage volume delete {pool} {name} --project {owner.project}"
+        _note(f'no service mounts the volume {name}. "{command}" deletes its data')
+
+
+def _note(text: str) -> None:
+    click.echo(escape_unprintable(f"Note: {text}"))
+
+
+def _check_copies(stack: Stack, site: Site) -> None:
+    problems = []
+    for name, volume in stack.volumes.items():
+        try:
+            if volume.content and name not in site.volumes and local_files.size(volume.content) > local_files.MAX_SIZE:
+                problems.append(f"{volume.content.path} has more than 1 GiB. Use a named volume, and copy it there")
+        except OSError as error:
+            problems.append(str(error))
+    if problems:
+        raise Refused(problems)
+
+
+def _show_plan(steps: Sequence[Step | str]) -> None:
+    click.echo("Plan:" if steps else "Nothing to change")
+    for step in steps:
+        click.echo(escape_unprintable(f"  {step}"))
+
+
+@click.command()
+@click.option("-v", "--volumes", is_flag=True, help="Also delete the stack's volumes, with all of their data.")
+@yes_option
+@with_target
+def down(target: Target, volumes: bool, yes: bool) -> None:
+    """Stop and delete the stack's instances, networks and external address.
+
+    Its volumes are kept. The next "up" gives the stack the same protection and the same address again.
+    """
+    owner = target.project.owner
+    site = target.project.observe()
+    steps = plan.down(owner, site, with_data=volumes, external=_external_volumes(target) if volumes else ())
+    _show_plan(steps)
+    if steps:
+        confirm(target.project.client, f"Delete these from project {owner.project}?", yes, is_routine=True)
+    kept = [] if volumes else plan.data_volumes(owner, site)
+    services = [instance["config"].get(SERVICE) for instance in plan.owned_instances(owner, site).values()]
+    present = Resumption(plan.is_protected(owner, site), plan.present_address(owner, site, services))
+    for volume in kept if any(present) and not any(plan.resumption(owner, site)) else ():
+        target.project.set_volume_keys(site, volume, {RESUME: json.dumps(present)})
+    executor.carry_out(steps, partial(executor.delete, target.project, site))
+    if steps:
+        report_change(f"Brought down {owner.stack}", owner.project)
+    if kept:
+        names = ", ".join(volume["name"] for volume in kept)
+        click.echo(escape_unprintable(f"Kept the volumes {names}. --volumes deletes them"))
+    elif any(present):
+        _note(f'no volume is left to remember the options of this stack. Pass "{present.options}" to the next "up"')
+    if others := ", ".join(sorted(plan.other_instances(owner, site))):
+        _note(f'the stack still has {others}, which "compose up" has not created. "lxc delete" deletes an instance')
+    for network, users in plan.networks_in_use(owner, site).items():
+        _note(f"the network {network} is kept, because it is still used by {', '.join(users)}")
+
+
+def _external_volumes(target: Target) -> list[str]:
+    """Return the volumes that the Compose file calls external. A stack with --name needs no file."""
+    try:
+        files = target.files()
+    except ApiError:
+        return []
+    definitions = files.load(target.project.owner.stack).get("volumes") or {}
+    return [one.get("name") or key for key, one in definitions.items() if one and one.get("external")]
+
+
+@click.command()
+@click.argument("services", nargs=-1)
+@with_target
+def pull(target: Target, services: tuple[str, ...]) -> None:
+    """Download the current images of SERVICES or of all. The next "up" installs them, and needs no registry."""
+    project = target.project
+    defined = target.files().load(project.owner.stack, services)["services"]
+    selection.check_names(defined, services)
+    users: dict[str, dict[str, str]] = {}
+    for name in services or defined:
+        if not defined[name].get("image"):
+            click.echo(escape_unprintable(f"{name} has no image"))
+            continue
+        try:
+            reference = str(Reference.parse(defined[name]["image"]))
+        except InvalidSetting as error:
+            raise ApiError(f"{name}.image: {error}") from None
+        users.setdefault(reference, {})[project.owner.instance_name(name)] = name
+    site = project.observe()
+    for reference, names in users.items():
+        outdated = ", ".join(names[instance] for instance in executor.pull(project, site, reference, names))
+        click.echo(f"Pulled {reference}" + (outdated and f': "lxd-node compose up" updates {outdated}'))
+
+
+@click.command()
+@click.option("--services", "lists_services", is_flag=True, help="Print only the names of the services.")
+@click.option("--volumes", "lists_volumes", is_flag=True, help="Print only the names of the volumes.")
+@click.option("-q", "--quiet", is_flag=True, help="Only check that the files can be read.")
+@object_format_option
+@with_target
+def config(target: Target, lists_services: bool, lists_volumes: bool, quiet: bool, style: str) -> None:
+    """Print the merged Compose file with its variables filled in. "up --dry-run" checks whether it is supported."""
+    document = target.files().load(target.project.owner.stack)
+    del document[INACTIVE]
+    if lists_services or lists_volumes:
+        for name in document.get("services" if lists_services else "volumes") or ():
+            click.echo(escape_unprintable(name))
+    elif not quiet:
+        show_object(_escaped(document), style)
+
+
+def _escaped(value: Any) -> Any:
+    """Double each dollar sign, so that the document is a valid Compose file again."""
+    if isinstance(value, dict):
+        return {key: _escaped(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_escaped(item) for item in value]
+    return value.replace("$", "$$") if isinstance(value, str) else value

@@ -1,0 +1,143 @@
+"""Narrow a stack down to the services that a command names. The functions are pure."""
+
+import json
+import shlex
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+
+from lxdnode.drivers.oci.runtime_files import TOOLS
+from lxdnode.node.cli.client import ApiError
+from lxdnode.node.cli.compose import plan
+from lxdnode.node.cli.compose.model import (
+    ADDRESS,
+    COPY,
+    DEPENDS_ON,
+    SERVICE,
+    Dependency,
+    Json,
+    Owner,
+    Service,
+    Site,
+    Stack,
+    is_awaited_job,
+)
+
+_WAIT_FOR_COMMAND = f"""idle=0
+while [ $idle -lt 30 ] && {TOOLS}/busybox sleep 2; do
+    idle=$((idle + 1))
+    {TOOLS}/busybox grep -qs '^PPid:.0$' /proc/[2-9]/status /proc/[1-9][0-9]*/status && idle=0
+done"""
+"""The main process of a one-off. It ends a minute after the last `exec`, in case the client was killed."""
+_ONE_OFF_KEYS = {
+    "oci.entrypoint": shlex.join([f"{TOOLS}/busybox", "sh", "-c", _WAIT_FOR_COMMAND]),
+    "oci.init": "true",
+    "healthcheck": "false",
+    "boot.autorestart": "false",
+    "cluster.failover": "false",
+}
+_NOT_IN_ONE_OFF = ("boot.", "healthcheck.", "oci.command", ADDRESS, DEPENDS_ON)
+
+
+def with_dependencies(services: Sequence[Service], names: Collection[str]) -> set[str]:
+    """Return some names, and those of all services that they need. Each of `services` comes after its dependencies."""
+    found = set(names)
+    for service in reversed(services):
+        if service.name in found:
+            found |= service.after.keys()
+    return found
+
+
+def with_restarted_dependents(services: Sequence[Service], names: Collection[str]) -> set[str]:
+    """Return some names, and those of the services that `depends_on` restarts with them."""
+    found = set(names)
+    for service in services:
+        if not service.is_job and any(one.restart and name in found for name, one in service.after.items()):
+            found.add(service.name)
+    return found
+
+
+def check_names(known: Collection[str], names: Collection[str]) -> None:
+    """Raise ApiError unless each of `names` is among the `known` services of a file."""
+    for name in names:
+        if name not in known:
+            raise ApiError(f'The file has no service "{name}". Name one of: {", ".join(sorted(known))}')
+
+
+def named(stack: Stack, site: Site, names: Collection[str], *, with_needed: bool) -> Stack:
+    """Return the part of a stack for the services with some names, or all of it if there are no names."""
+    if not names:
+        return stack
+    check_names([service.name for service in stack.services], names)
+    chosen = with_dependencies(stack.services, names) if with_needed else names
+    return narrowed(stack, site, [service for service in stack.services if service.name in chosen])
+
+
+def narrowed(stack: Stack, site: Site, services: Sequence[Service]) -> Stack:
+    """Return a stack with only some services and what they use. The other services and their ports are left alone."""
+    instances = {service.instance for service in services}
+    left = {service.instance for service in stack.services} - instances
+    forward = _narrowed_forward(stack, site, instances, left)
+    volumes = {name for service in services for name in service.volumes}
+    networks = {device.get("network") for service in services for device in service.devices.values()}
+    networks.add(forward["network"] if forward else None)
+    return replace(
+        stack,
+        services=tuple(services),
+        volumes={name: volume for name, volume in stack.volumes.items() if name in volumes},
+        networks={name: config for name, config in stack.networks.items() if name in networks},
+        forward=forward,
+        inactive=stack.inactive | left,
+    )
+
+
+def _narrowed_forward(stack: Stack, site: Site, instances: set[str], left: set[str]) -> Json | None:
+    present = next(iter(plan.own_forwards(stack.owner, site)), None)
+    ports = [port for port in plan.bound_ports(present) if port.get("target_instance") in left] if present else []
+    ports += [port for port in stack.forward["ports"] if port["target_instance"] in instances] if stack.forward else []
+    base = stack.forward or present
+    if not (base and ports):
+        return None
+    return {key: base[key] for key in ("network", "listen_address", "config")} | {"ports": ports}
+
+
+def as_one_off(stack: Stack, service: Service, instance: str) -> Service:
+    """Return the temporary container of `compose run`, which only waits for its command.
+
+    As in Docker, it has neither the service's DNS names, nor its ports, nor its anonymous volumes.
+    """
+    anonymous = {name for name, one in stack.volumes.items() if SERVICE in one.config and COPY not in one.config}
+    devices = {
+        name: {key: value for key, value in device.items() if key != "dns.aliases"}
+        for name, device in service.devices.items()
+        if device["type"] != "proxy" and device.get("source") not in anonymous
+    }
+    config = {key: value for key, value in service.config.items() if not key.startswith(_NOT_IN_ONE_OFF)}
+    return replace(
+        service,
+        instance=instance,
+        config=config | _ONE_OFF_KEYS,
+        devices=devices,
+        volumes=tuple(name for name in service.volumes if name not in anonymous),
+        is_job=False,
+        is_one_off=True,
+    )
+
+
+def as_deployed(owner: Owner, site: Site) -> Stack:
+    """Return a stack with the services that have instances, and with only what their start needs."""
+    instances = list(plan.owned_instances(owner, site).values())[::-1]
+    dependencies = [_recorded_dependencies(instance) for instance in instances]
+    services = []
+    for instance, after in zip(instances, dependencies, strict=True):
+        name = instance["config"].get(SERVICE, instance["name"])
+        is_job = is_awaited_job(name, dependencies)
+        services.append(Service(name=name, instance=instance["name"], after=after, is_job=is_job))
+    return Stack(owner=owner, services=tuple(services), volumes={}, networks={}, forward=None, notes=())
+
+
+def _recorded_dependencies(instance: Json) -> dict[str, Dependency]:
+    try:
+        recorded = json.loads(instance["config"].get(DEPENDS_ON) or "{}")
+        return {name: Dependency(*entry) for name, entry in recorded.items()}
+    except (ValueError, TypeError, AttributeError):
+        raise ApiError(f'{instance["name"]} has an invalid {DEPENDS_ON}. Run "lxd-node compose up"') from None

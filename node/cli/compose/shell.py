@@ -1,0 +1,201 @@
+"""The commands `compose exec` and `compose run`, which run a command as a service's application would see it.
+
+Both leave the streams and the terminal to `lxc exec`. So the main process of the container of `run` only waits, and
+the command runs beside it. Rejected: the command as the main process, whose console would merge its errors into its
+output, and so corrupt a database dump.
+"""
+
+import os
+import secrets
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, redirect_stdout
+from dataclasses import dataclass
+from functools import wraps
+from typing import Any
+
+import click
+
+from lxdnode.drivers.errors import InvalidSetting
+from lxdnode.drivers.oci import process
+from lxdnode.node.cli import remotes
+from lxdnode.node.cli.client import ApiError
+from lxdnode.node.cli.compose import deployment, selection
+from lxdnode.node.cli.compose.executor import Executor
+from lxdnode.node.cli.compose.model import Json, Service, Site, Stack
+from lxdnode.node.cli.compose.project import POLL_INTERVAL, Project
+from lxdnode.node.cli.compose.target import Target, with_target_by_long_options
+
+_END_CHECKS = 8
+_UP_TO_THE_SERVICE = {"allow_interspersed_args": False}
+"""Whatever follows the service's name belongs to the command."""
+
+
+@dataclass(frozen=True)
+class _Session:
+    """How a command is run. `user` is USER or USER:GROUP, and `variables` are NAME=VALUE or the NAME of one of ours."""
+
+    user: str
+    directory: str
+    variables: Sequence[str]
+    has_no_terminal: bool
+
+
+def _with_session(command: Callable[..., None]) -> Any:
+    @click.option("-u", "--user", default="", metavar="USER[:GROUP]", help="Instead of the service's user.")
+    @click.option("-w", "--workdir", default="", metavar="PATH", help="Instead of the service's working directory.")
+    @click.option("-e", "--env", "variables", multiple=True, metavar="NAME=VALUE", help="Set a variable.")
+    @click.option("-T", "--no-tty", "--no-TTY", "no_tty", is_flag=True, help="Use no terminal, even if there is one.")
+    @click.option("-i", "--interactive", is_flag=True, expose_value=False, hidden=True)
+    @click.option("-t", "--tty", is_flag=True, expose_value=False, hidden=True)
+    @wraps(command)
+    def in_session(user: str, workdir: str, variables: tuple[str, ...], no_tty: bool, **others: object) -> None:
+        if not shutil.which("lxc"):
+            raise ApiError("Cannot run a command in a container without lxc. Run: apt install lxd-client")
+        try:
+            command(session=_Session(user, workdir, variables, no_tty), **others)
+        except InvalidSetting as error:
+            raise ApiError(str(error)) from None
+
+    return in_session
+
+
+@click.command("exec", context_settings=_UP_TO_THE_SERVICE)
+@click.argument("service")
+@click.argument("command", nargs=-1, required=True)
+@_with_session
+@with_target_by_long_options
+def exec_command(target: Target, session: _Session, service: str, command: tuple[str, ...]) -> None:
+    """Run COMMAND in the running instance of SERVICE, as the service's user. The exit status is the command's."""
+    [instance] = target.instances(target.project.observe(), [service])
+    if instance["status"] != "Running":
+        raise ApiError(f'The service "{service}" is not running. Run "lxd-node compose start {service}", or use "run"')
+    sys.exit(_execute(target.project, instance, session, _without_separator(command)))
+
+
+@click.command(context_settings=_UP_TO_THE_SERVICE)
+@click.option("--rm", is_flag=True, expose_value=False, help="Accepted, because the container is always deleted.")
+@click.option("--no-deps", is_flag=True, help="Do not bring up the services that SERVICE depends on.")
+@click.option("--entrypoint", metavar="COMMAND", help="Instead of the service's entry point.")
+@deployment.volume_size_option
+@click.argument("service")
+@click.argument("command", nargs=-1)
+@_with_session
+@with_target_by_long_options
+def run(
+    target: Target,
+    session: _Session,
+    no_deps: bool,
+    entrypoint: str | None,
+    volume_size: str,
+    service: str,
+    command: tuple[str, ...],
+) -> None:
+    """Run COMMAND, or the service's own, in a temporary container with the image, networks and volumes of SERVICE.
+
+    The container has neither the service's name nor its ports. It is deleted afterwards, or when the stack moves.
+    """
+    project = target.project
+    name = f"{project.owner.instance_name(service)[:52]}-run-{secrets.token_hex(3)}"
+    original = Service(name=service, instance="")
+
+    def select(stack: Stack, site: Site) -> Stack:
+        nonlocal original
+        selection.check_names([found.name for found in stack.services], [service])
+        original = next(found for found in stack.services if found.name == service)
+        needed = set() if no_deps else selection.with_dependencies(stack.services, original.after)
+        dependencies = [found for found in stack.services if found.name in needed]
+        return selection.narrowed(stack, site, [*dependencies, selection.as_one_off(stack, original, name)])
+
+    with _deleting(project, name):
+        with redirect_stdout(sys.stderr):  # The command's output may be a dump.
+            site = project.observe()
+            survey = deployment.Survey(target, site, select, services=[service], volume_size=volume_size)
+            stack, site, steps = survey(site)
+            Executor(project).up(stack, site, steps, survey)
+            instance = project.get("instances", name)
+            config = _application_config(instance, original, entrypoint, _without_separator(command))
+            arguments = process.arguments(config)
+            if process.is_pid_1(config, arguments[0], has_s6=False):
+                raise ApiError(f'{arguments[0]} works only as process 1. Use --entrypoint, or "lxd-node compose exec"')
+            Executor(project).await_dependencies(stack, stack.services[-1])
+            project.start(name)
+        status = _execute(project, instance, session, arguments)
+        if status == 128 + signal.SIGKILL and _has_ended(project, name):
+            raise ApiError("The container has ended before its command, as it does when its stack moves. Repeat it")
+    sys.exit(status)
+
+
+def _without_separator(command: Sequence[str]) -> Sequence[str]:
+    return command[1:] if command and command[0] == "--" else command
+
+
+def _application_config(
+    instance: Json, service: Service, entrypoint: str | None, command: Sequence[str]
+) -> dict[str, str]:
+    """Return the keys from which `process.arguments` computes the command of `run`."""
+    config = {key: value for key, value in instance["config"].items() if key.startswith("image.")}
+    config |= {key: service.config.get(key, "") for key in ("oci.entrypoint", "oci.command")}
+    if entrypoint is not None:
+        config["oci.entrypoint"] = f"{entrypoint} {shlex.join(command)}".strip()
+        config["oci.command"] = ""
+    elif command:
+        config["oci.command"] = shlex.join(command)
+    return config
+
+
+@contextmanager
+def _deleting(project: Project, name: str) -> Iterator[None]:
+    """Delete a one-off after the block if it exists, also if the terminal is closed."""
+    for number in (signal.SIGHUP, signal.SIGTERM):
+        signal.signal(number, lambda received, _frame: sys.exit(128 + received))
+    try:
+        yield
+    finally:
+        project.delete_one_off(name)
+
+
+def _has_ended(project: Project, name: str) -> bool:
+    """Return whether a one-off whose command was killed has ended too, which takes a moment longer."""
+    for _attempt in range(_END_CHECKS):
+        try:
+            if project.get("instances", name, "state")["status"] == "Stopped":
+                return True
+        except ApiError as error:
+            return error.code == 404
+        time.sleep(POLL_INTERVAL)
+    return False
+
+
+def _execute(project: Project, instance: Json, session: _Session, arguments: Sequence[str]) -> int:
+    """Run a command in a running instance with `lxc exec`, and return its exit status."""
+    name = instance["name"]
+    config: Mapping[str, str] = instance["expanded_config"]
+    if session.user:
+        uid, _, gid = session.user.partition(":")
+        config = {**config, "oci.uid": uid, "oci.gid": gid}
+    user = process.find_user(config, *(project.read_accounts(name, f"/etc/{file}") for file in ("passwd", "group")))
+    has_home = "environment.HOME" in config or "HOME" in process.image_environment(config)
+    variables = [] if has_home else [f"HOME={user.home}"]
+    for variable in session.variables:
+        if "=" in variable or variable in os.environ:
+            variables.append(variable if "=" in variable else f"{variable}={os.environ[variable]}")
+    options = [f"--project={project.owner.project}", f"--user={user.uid}", f"--group={user.gid}"]
+    options += [f"--env={variable}" for variable in variables]
+    options += [f"--cwd={session.directory}"] if session.directory else []
+    options += ["--mode=non-interactive"] if session.has_no_terminal else []
+    client = project.client
+    environment = os.environ if client.remote else os.environ | {"LXD_SOCKET": str(client.socket)}
+    argv = ["lxc", "exec", *options, f"{client.prefix or remotes.LOCAL + ':'}{name}", "--", *arguments]
+    with subprocess.Popen(argv, env=environment) as lxc:
+        previous = signal.signal(signal.SIGINT, signal.SIG_IGN)  # lxc gets it too, and passes it to the command.
+        try:
+            return lxc.wait()
+        finally:
+            signal.signal(signal.SIGINT, previous)
+            lxc.terminate()

@@ -1,0 +1,76 @@
+"""The options that say which stack a command is about. They can come before the command, as in Docker, or after it."""
+
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial, wraps
+from typing import Any
+
+import click
+
+from lxdnode.node.cli.arguments import project_option
+from lxdnode.node.cli.client import ApiError, Client, state_directory
+from lxdnode.node.cli.compose import plan
+from lxdnode.node.cli.compose.files import Files
+from lxdnode.node.cli.compose.model import SERVICE, Json, Owner, Site
+from lxdnode.node.cli.compose.project import Project
+from lxdnode.node.cli.daemon import directory_option
+
+Command = Callable[..., None]
+
+
+@dataclass(frozen=True)
+class Target:
+    """The stack that a command is about. Its files are looked for only if they are needed."""
+
+    project: Project
+    files: Callable[[], Files]
+
+    def instances(self, site: Site, services: Sequence[str] = ()) -> list[Json]:
+        """Return the instances of some services, or of all by name. Raises ApiError if a service has none."""
+        found = plan.owned_instances(self.project.owner, site).values()
+        owned = {instance["config"].get(SERVICE, instance["name"]): instance for instance in found}
+        for name in services:
+            if name not in owned:
+                raise ApiError(f'The stack has no instance of the service "{name}". See "lxd-node compose ps"')
+        return [owned[name] for name in services or sorted(owned)]
+
+
+def _file_options(command: Command, *, has_short_forms: bool) -> Command:
+    file_flags = ("-f", "--file") if has_short_forms else ("--file",)
+    name_flags = ("-p", "--name", "--project-name") if has_short_forms else ("--project-name",)
+    options = (
+        click.option(*file_flags, "paths", multiple=True, help="A Compose file. Further ones override it."),
+        click.option(*name_flags, "name", default="", help="The stack's name, instead of its file's or directory's."),
+        click.option("--env-file", "env_files", multiple=True, help="A file with variables, instead of .env."),
+        click.option("--profile", "profiles", multiple=True, help="Also use the services of this Compose profile."),
+    )
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+def group_options(group: Command) -> Command:
+    """Give the group `compose` the options that `with_target` reads from it."""
+    return _file_options(wraps(group)(lambda **_options: group()), has_short_forms=True)
+
+
+def _with_target(command: Command, *, has_short_forms: bool) -> Any:
+    @wraps(command)
+    def named(directory: str | None, project: str, name: str, **others: Any) -> None:
+        parent = click.get_current_context().parent
+        before = parent.params if parent else {}
+        lists = [(*before.get(key, ()), *others.pop(key)) for key in ("paths", "env_files", "profiles")]
+        files = partial(Files.find, *lists)
+        name = name or before.get("name") or files().stack_name()
+        if not re.fullmatch("[a-z][a-z0-9_-]*", name):
+            raise ApiError(f'Invalid stack name "{name}". Use --name with a-z, 0-9, "_" and "-", and a letter first')
+        command(Target(Project(Client(state_directory(directory)), Owner(name, project)), files), **others)
+
+    return directory_option(project_option(_file_options(named, has_short_forms=has_short_forms)))
+
+
+with_target = partial(_with_target, has_short_forms=True)
+"""Give a command the options that name a stack, and pass it that stack as a `Target`."""
+with_target_by_long_options = partial(_with_target, has_short_forms=False)
+"""Like `with_target`, for a command in which Docker gives -f, -p or --name another meaning."""
