@@ -127,7 +127,7 @@ def test_image_and_settings_change_and_return_together(
     assert "It has its old image" in compose(api, path, "up", succeeds=False)
     assert run_in(api, "app-web", "cat /data/starts").split() == ["1", "2wrong", "1"]
     compose(api, write(f"{name}:2", "+"), "up")
-    assert run_in(api, "app-web", "grep -q " /new " /proc/mounts; cat /data/starts").split() == ["1", "2wrong", "1", "2+"]
+    assert run_in(api, "app-web", "grep -qw /new /proc/mounts; cat /data/starts").split() == ["1", "2wrong", "1", "2+"]
     assert "Nothing to change" in compose(api, path, "up")
     compose(api, path, "down", "--volumes")
     compose(api, path, "up")
