@@ -149,11 +149,11 @@ class Operation:
     def update(self, *, metadata: Mapping[str, Any] | None = None, resources: Resources = None) -> None:
         """Replace the operation's metadata, resources or both, and publish the change.
 
-        Raises:
-            Invalid: The operation has finished.
+        This does nothing once the operation has ended. Its work may still go on, after a commit whose outcome was
+        unknown for a while, and must not be cut short by a report of its progress.
         """
         if self.is_final:
-            raise Invalid(f"cannot update operation {self.id}: it has ended")
+            return
         if metadata is not None:
             self.metadata = metadata
         if resources is not None:

@@ -113,8 +113,8 @@ async def test_operation_starts_immediately_and_succeeds(autojump_clock: trio.te
             < reported[2]["updated_at"]
             == reported[3]["updated_at"]
         )
-        with pytest.raises(Invalid):
-            operation.update(metadata={})
+        operation.update(metadata={})  # Work that outlives its operation must not fail by a report.
+        assert operation.render() == info and len(reported) == 4
 
 
 async def test_finished_operation_is_listed_for_5_seconds_and_readable_longer(
