@@ -4,6 +4,7 @@ import queue
 import threading
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
+from functools import partial
 
 import click
 
@@ -14,7 +15,7 @@ from lxdnode.node.cli.compose.executor import Executor
 from lxdnode.node.cli.compose.model import INACTIVE, SERVICE, Json, Owner, Service, Site, Stack
 from lxdnode.node.cli.compose.plan import Step
 from lxdnode.node.cli.compose.project import Project
-from lxdnode.node.cli.compose.target import Target, with_target, with_target_by_long_options
+from lxdnode.node.cli.compose.target import Target, with_target
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.logs import read_output
 from lxdnode.node.cli.output import endpoint_cells, escape_unprintable, format_option, show
@@ -175,7 +176,7 @@ def _parse_tail(_context: click.Context, _option: click.Parameter, value: str) -
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new output, also across restarts, until interrupted.")
 @click.option("-n", "--tail", default="all", metavar="N", callback=_parse_tail, help="Begin with the last N lines.")
 @click.argument("services", nargs=-1)
-@with_target_by_long_options
+@partial(with_target, without=["-f"])
 def logs(target: Target, follow: bool, tail: int | None, services: tuple[str, ...]) -> None:
     """Print the output of SERVICES, or of all, with the service's name before each line."""
     project = target.project

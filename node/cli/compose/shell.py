@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stdout
 from dataclasses import dataclass
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 import click
@@ -29,9 +29,10 @@ from lxdnode.node.cli.compose import deployment, selection
 from lxdnode.node.cli.compose.executor import Executor
 from lxdnode.node.cli.compose.model import Json, Service, Site, Stack
 from lxdnode.node.cli.compose.project import POLL_INTERVAL, Project
-from lxdnode.node.cli.compose.target import Target, with_target_by_long_options
+from lxdnode.node.cli.compose.target import Target, with_target
 
 _END_CHECKS = 8
+_OTHER_IN_DOCKER = ("-f", "-p", "--name")
 _UP_TO_THE_SERVICE = {"allow_interspersed_args": False}
 """Whatever follows the service's name belongs to the command."""
 
@@ -69,7 +70,7 @@ def _with_session(command: Callable[..., None]) -> Any:
 @click.argument("service")
 @click.argument("command", nargs=-1, required=True)
 @_with_session
-@with_target_by_long_options
+@partial(with_target, without=_OTHER_IN_DOCKER)
 def exec_command(target: Target, session: _Session, service: str, command: tuple[str, ...]) -> None:
     """Run COMMAND in the running instance of SERVICE, as the service's user. The exit status is the command's."""
     [instance] = target.instances(target.project.observe(), [service])
@@ -86,7 +87,7 @@ def exec_command(target: Target, session: _Session, service: str, command: tuple
 @click.argument("service")
 @click.argument("command", nargs=-1)
 @_with_session
-@with_target_by_long_options
+@partial(with_target, without=_OTHER_IN_DOCKER)
 def run(
     target: Target,
     session: _Session,
@@ -179,7 +180,11 @@ def _execute(project: Project, instance: Json, session: _Session, arguments: Seq
     if session.user:
         uid, _, gid = session.user.partition(":")
         config = {**config, "oci.uid": uid, "oci.gid": gid}
-    user = process.find_user(config, *(project.read_accounts(name, f"/etc/{file}") for file in ("passwd", "group")))
+    accounts = [project.read_accounts(name, path) for path in ("/etc/passwd", "/etc/group")]
+    try:
+        user = process.find_user(config, *accounts)
+    except InvalidSetting as error:
+        raise ApiError(f"{str(error).rpartition('. ')[0]}. Name another one, or a number, with --user") from None
     has_home = "environment.HOME" in config or "HOME" in process.image_environment(config)
     variables = [] if has_home else [f"HOME={user.home}"]
     for variable in session.variables:

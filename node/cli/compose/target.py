@@ -1,7 +1,7 @@
 """The options that say which stack a command is about. They can come before the command, as in Docker, or after it."""
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial, wraps
 from typing import Any
@@ -36,9 +36,9 @@ class Target:
         return [owned[name] for name in services or sorted(owned)]
 
 
-def _file_options(command: Command, *, has_short_forms: bool) -> Command:
-    file_flags = ("-f", "--file") if has_short_forms else ("--file",)
-    name_flags = ("-p", "--name", "--project-name") if has_short_forms else ("--project-name",)
+def _file_options(command: Command, without: Collection[str] = ()) -> Command:
+    file_flags = [flag for flag in ("-f", "--file") if flag not in without]
+    name_flags = [flag for flag in ("-p", "--name", "--project-name") if flag not in without]
     options = (
         click.option(*file_flags, "paths", multiple=True, help="A Compose file. Further ones override it."),
         click.option(*name_flags, "name", default="", help="The stack's name, instead of its file's or directory's."),
@@ -52,10 +52,16 @@ def _file_options(command: Command, *, has_short_forms: bool) -> Command:
 
 def group_options(group: Command) -> Command:
     """Give the group `compose` the options that `with_target` reads from it."""
-    return _file_options(wraps(group)(lambda **_options: group()), has_short_forms=True)
+    return _file_options(wraps(group)(lambda **_options: group()))
 
 
-def _with_target(command: Command, *, has_short_forms: bool) -> Any:
+def with_target(command: Command, without: Collection[str] = ()) -> Any:
+    """Give a command the options that name a stack, and pass it that stack as a `Target`.
+
+    Args:
+        without: The flags to which Docker gives another meaning after this command.
+    """
+
     @wraps(command)
     def named(directory: str | None, project: str, name: str, **others: Any) -> None:
         parent = click.get_current_context().parent
@@ -67,10 +73,4 @@ def _with_target(command: Command, *, has_short_forms: bool) -> Any:
             raise ApiError(f'Invalid stack name "{name}". Use --name with a-z, 0-9, "_" and "-", and a letter first')
         command(Target(Project(Client(state_directory(directory)), Owner(name, project)), files), **others)
 
-    return directory_option(project_option(_file_options(named, has_short_forms=has_short_forms)))
-
-
-with_target = partial(_with_target, has_short_forms=True)
-"""Give a command the options that name a stack, and pass it that stack as a `Target`."""
-with_target_by_long_options = partial(_with_target, has_short_forms=False)
-"""Like `with_target`, for a command in which Docker gives -f, -p or --name another meaning."""
+    return directory_option(project_option(_file_options(named, without)))

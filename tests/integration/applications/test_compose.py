@@ -59,7 +59,7 @@ def test_protected_stack_serves_its_address_after_a_failover(
     wait_status(api, address, "Protected")
     assert "Nothing to change" in compose(cluster[3], path, "up", scope)
 
-    api.lxc("exec", scope, "safe-web", "--", "sh", "-c", "printf written >/www/index.html")
+    compose(api, path, "run", scope, "web", "sh", "-c", "printf written >/www/index.html")
     before = api.get(f"/1.0/instances/safe-web?project={project}")["location"]
     within(60, "it has a replica", lambda: api.command("failover", "replicate", scope, "safe-web"))
     api.command("failover", "force", scope, "safe-web", "--yes")

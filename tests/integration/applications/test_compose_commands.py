@@ -84,6 +84,10 @@ def test_commands_of_a_manual(cluster: Cluster, base: dict[str, Any], tmp_path: 
     assert api.get("/1.0/instances/wiki-db/state")["health"]["status"] == "healthy"
     compose(api, path, "restart", "web")
     assert output(api, "wiki-web").split().count("5") == 3
+
+    api.lxc("config", "set", "wiki-web", "user.compose.service=web\x1b]52;c;aWQK\x07")  # This would set the clipboard.
+    printed = api.command("compose", "logs", "--name=wiki").stdout
+    assert b" | 5" in printed and b"\x1b" not in printed
     compose(api, path, "down", "--volumes")
 
 

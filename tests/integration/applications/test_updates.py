@@ -59,8 +59,8 @@ class Application:
     def update(self, **body: object) -> Any:
         return self.api.call("POST", f"{self.url}/update", body, timeout=120)["metadata"]
 
-    def begin_update(self) -> str:
-        return str(json.loads(self.api.request("POST", f"{self.url}/update", {})[2])["operation"])
+    def begin_update(self, **body: object) -> str:
+        return str(json.loads(self.api.request("POST", f"{self.url}/update", body)[2])["operation"])
 
     def error(self) -> str:
         return str(self.api.get(f"{self.url}/state").get("update_error", ""))
@@ -151,7 +151,7 @@ def test_daemon_is_killed(database: Application, cluster: Cluster, step: str, is
     flag = Path(f"{owner.directory}.{step}")
     flag.touch()
     try:
-        database.begin_update()
+        database.begin_update(config={"environment.DIGEST": digest})
         within(120, "the step is reached", flag.read_text)
         owner.kill()
     finally:
@@ -160,7 +160,26 @@ def test_daemon_is_killed(database: Application, cluster: Cluster, step: str, is
     within(120, "the update has ended", lambda: owner.patch(database.url, {"description": step}) or True)
     assert database.sql("TABLE rows") == rows
     assert database.identity()[:2] == (old if error else (database.version, digest))
+    assert (database.run("echo $DIGEST") == digest) == (not error)
     assert error in database.error() if error else not database.error()
+
+
+@pytest.mark.slow
+def test_invalid_request_leaves_the_application_running(web: Application) -> None:
+    web.launch({})
+    web.publish()
+    process = web.api.get(f"{web.url}/state")["pid"]
+    system_image = web.api.get("/1.0/images/aliases/bb")["target"]
+    for body, error in (
+        ({"config": {"limits.memory": "much"}}, "much"),
+        ({"devices": {"data": {"type": "disk"}}}, "data"),
+        ({"fingerprint": system_image}, "not from an OCI registry"),
+        ({"fingerprint": "0" * 64}, "not found"),
+        ({"fingerprint": system_image, "reference": "nginx"}, "either"),
+    ):
+        with pytest.raises(ApiError, match=error):
+            web.update(**body)
+    assert web.api.get(f"{web.url}/state")["pid"] == process and not web.api.get(f"{web.url}/snapshots")
 
 
 @pytest.mark.release

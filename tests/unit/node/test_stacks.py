@@ -10,16 +10,16 @@ from lxdnode.node.diagnostics import backup_checks, stack_findings
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Finding
 from lxdnode.node.errors import Invalid, NodeError
-from lxdnode.node.failover import targets
-from lxdnode.node.instances import failover_policy, groups
+from lxdnode.node.failover import replica_db, targets
+from lxdnode.node.instances import failover_policy, groups, one_offs
 from lxdnode.node.instances.placement import placement
 from lxdnode.node.moves import volumes
 from lxdnode.node.offsite_backups.coverage import Subject
 from lxdnode.node.records import stacks
-from lxdnode.node.records.instances import Instance
+from lxdnode.node.records.instances import INSTANCES, Instance
 from lxdnode.node.records.members import MEMBERS
 from lxdnode.node.records.storage import POOLS, Pool
-from tests.harness.failover_database import PROTECTED, Database
+from tests.harness.failover_database import PROTECTED, Database, devices
 
 SHOP = {"stack.name": "shop"}
 
@@ -53,6 +53,44 @@ def test_instance_that_leaves_is_a_group_of_its_own() -> None:
     cluster = shop({"a": "", "b": ""})
     cluster.configure("b", {"stack.name": ""})
     assert (group_of(cluster, "a"), stacks.instance_ids(cluster.view, "default", "shop")) == ("a", ["a"])
+
+
+def with_one_off(cluster: Database, letters: str, member: int = 1) -> Database:
+    """Add the one-off "r" of the stack "shop", which attaches some volumes."""
+    record = Instance("r", member, pool="pool", devices=devices(letters), config=SHOP, ephemeral=True)
+    cluster.commit(lambda tx: tx.put(INSTANCES, "r", record))
+    return cluster
+
+
+@pytest.mark.parametrize("driver", ["btrfs", "ceph"])
+def test_one_off_neither_joins_its_stack_nor_holds_it_back(driver: str) -> None:
+    cluster = with_one_off(shop({"a": "x", "b": ""}, is_protected=True, driver=driver), "x")
+    assert (group_of(cluster, "a"), group_of(cluster, "r")) == ("ab", "r")
+    assert not failover_policy.is_requested(cluster.view, cluster["r"].record)
+    assert not failover_policy.group_obstacle(cluster.view, cluster["a"])
+    assert [user.name for user in replica_db.users_of(cluster.view, "x")] == ["a"]
+    volumes.carried(cluster.view, cluster["a"], 2, group=["a", "b"])
+
+
+@pytest.mark.parametrize(
+    ("letters", "member", "moving", "reason"),
+    [
+        ("x", 1, "", ""),
+        ("x", 1, "c", ""),
+        ("", 1, "b", "b is being moved"),
+        ("y", 1, "c", "c is being moved"),
+        ("", 2, "", 'the stack "shop" is on another member'),
+        ("z", 1, "", 'the volume "z" is not on its member'),
+    ],
+)
+def test_one_off_may_not_run_while_its_stack_or_volumes_leave(
+    letters: str, member: int, moving: str, reason: str
+) -> None:
+    cluster = with_one_off(shop({"a": "x", "b": "", "c": "y"}), letters, member)
+    if moving:
+        cluster.change(moving, phase="moving")
+    assert one_offs.obstacle(cluster.view, cluster["r"]) == reason
+    assert one_offs.obstacle(cluster.view, cluster["a"]) == ""
 
 
 def test_service_moves_only_with_its_stack() -> None:
@@ -97,8 +135,8 @@ def test_instance_that_joins_gets_the_protection_unless_it_cannot_fail_over() ->
         cluster.configure("c", SHOP | {"cluster.failover": "false"})
     cluster.configure("c", SHOP)
     assert failover_policy.is_protected(cluster.view, "c")
-    cluster.change("d", ephemeral=True)
-    with pytest.raises(Invalid, match="it is ephemeral"):
+    cluster.change("d", devices={"logs": {"type": "disk", "source": "/var/log", "path": "/logs"}})
+    with pytest.raises(Invalid, match="mounts the host's /var/log"):
         cluster.configure("d", SHOP)
 
 
