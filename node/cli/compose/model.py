@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from lxdnode.drivers.config import is_true
 from lxdnode.node.cli.application_spec import Devices
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.compose.local_files import Content
@@ -126,6 +127,10 @@ class Site:
     forwards: tuple[Json, ...] = ()
     addresses: Mapping[tuple[str, str], list[str]] = field(default_factory=dict)
     images: tuple[Json, ...] = ()
+
+    def blocks(self, restriction: str) -> bool:
+        """Return whether the project is restricted, and does not allow something such as `devices.disk`."""
+        return is_true(self.project.get("restricted")) and self.project.get(f"restricted.{restriction}") != "allow"
 
     def image_for(self, instance: str, reference: str) -> Json | None:
         """Return the local image of a reference that the instance of this name is to get, or None if there is none."""

@@ -1,0 +1,31 @@
+"""Collect the problems and notes of a translation, so that the user sees all of them at once."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from lxdnode.drivers.errors import InvalidSetting
+from lxdnode.node.cli.compose.model import Json
+
+
+class Findings:
+    """The `problems` for which a Compose document is refused, and the `notes` on where it differs from Docker."""
+
+    def __init__(self, document: Json) -> None:
+        self._document = document
+        self.problems: list[str] = []
+        self.notes: list[str] = []
+
+    @contextmanager
+    def at(self, *place: str) -> Iterator[None]:
+        """Record an error of the block as a problem of a place in the file, and continue."""
+        try:
+            yield
+        except (ValueError, InvalidSetting, OSError) as error:
+            self.problems.append(f"{'.'.join(place)}: {error}")
+
+    def definition(self, section: str, key: str) -> Json:
+        """Return an entry of a top-level section, such as `volumes`, and note that its labels have no effect."""
+        definition = (self._document.get(section) or {}).get(key) or {}
+        if definition.get("labels"):
+            self.notes.append(f"{section}.{key}: labels have no effect")
+        return definition
