@@ -146,6 +146,7 @@ def test_failed_update_is_rolled_back_and_a_pulled_image_is_installed(
     within(30, "the old image runs", lambda: run_in(cluster[1], "roll-web", "wget -qO- localhost") == "shell")
 
     cluster_registry.push("moving:1", good.with_files({"www/index.html": "fixed "}))
+    compose(cluster[1], path, "pull")
     compose(cluster[1], path, "up")
     assert run_in(cluster[1], "roll-web", "wget -qO- localhost; cat /data/file") == "fixed kept"
     assert "Nothing to change" in compose(cluster[1], path, "up")
