@@ -1,13 +1,25 @@
 """Write Compose files, and run `lxd-node compose` on them."""
 
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import pytest
 import yaml
 
 from tests.harness.daemons import Daemon
 from tests.harness.namespaces import Host, run
+
+
+def compose_program(version: int) -> Path:
+    """Return the `docker-compose` of version 1 or 2, or skip the test. A test that does not choose gets the host's."""
+    path = Path("/usr/bin/docker-compose") if version == 1 else Path(sys.prefix, "compose/docker-compose")
+    if version == 1 and not Path("/usr/lib/python3/dist-packages/compose").exists():
+        pytest.skip("this distribution has no docker-compose 1")
+    if not path.exists():
+        pytest.skip("Compose 2 is missing: scripts/test installs it")
+    return path
 
 
 def write_stack(directory: Path, document: Mapping[str, Any], files: Mapping[str, str] | None = None) -> Path:

@@ -39,6 +39,7 @@ _EXPECTED: dict[str, Callable[..., bool]] = {
     r"this host has no cgroup v2 controllers": lambda: "memory" not in _v2_controllers(),
     r"this kernel has no AppArmor": _lacks_apparmor,
     r"LXD is not installed": lambda: "ubuntu" in Path("/etc/os-release").read_text(),
+    r"this distribution has no docker-compose 1": lambda: "bookworm" not in Path("/etc/os-release").read_text(),
     # These tests probe the host directly.
     r"this kernel ": _always,
     r"this host has no (?:ZFS|Ceph|graphics card|SR-IOV network card)$": _always,

@@ -82,7 +82,7 @@ class _Translation:
         with self._at("the file"):
             settings.only(self._document, "name", "version", "services", "volumes", "networks", "secrets", "configs")
             if not self._services:
-                raise ValueError("it has no services, or only those of inactive profiles. Set COMPOSE_PROFILES")
+                raise ValueError("it has no services, or only those of inactive profiles. Use --profile")
         if not self._site.pool:
             self._problems.append('The default profile has no root disk. Add one with "lxc profile device add"')
             raise Refused(self._problems)
@@ -136,7 +136,7 @@ class _Translation:
         for other in sorted(after.keys() - self._services):
             del after[other]
             if (service.get("depends_on") or {}).get(other, {}).get("required", True):
-                self._problems.append(f'{name}.depends_on: "{other}" is not active. Set COMPOSE_PROFILES')
+                self._problems.append(f'{name}.depends_on: "{other}" is not active. Use --profile')
         config = self._config(name, is_job) | {"boot.autostart.priority": str(100 - depth)}
         config["boot.stop.priority"] = str(depth)
         if after:

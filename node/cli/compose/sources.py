@@ -1,0 +1,155 @@
+"""Look at Compose files and files of variables as they are written, and find the files that they refer to.
+
+The output of `docker-compose config` has the content of those files, but no longer says where it came from.
+"""
+
+import os
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Literal
+
+import yaml
+
+from lxdnode.node.cli.client import ApiError
+from lxdnode.node.cli.compose.program import Reader
+
+_ASSIGNMENT = re.compile(
+    r"""[ \t]*(?:export[ \t]+)?(?P<name>[\w.\[\]-]+)[ \t]*
+    (?:=[ \t]*(?P<value>'(?:\\'|[^'])*+'|"(?:\\.|[^"\\])*"|(?![ \t'"])[^\n]*?))?
+    (?:(?:(?<=['"])[ \t]*|[ \t]*[ ])\#[^\n]*|[ \t]*)(?:\n|\Z)
+    |[ \t]*(?:\#[^\n]*)?(?:\n|\Z)
+    |(?P<invalid>[^\n]+)""",
+    re.VERBOSE | re.DOTALL,
+)
+
+
+@dataclass(frozen=True)
+class Source:
+    """A file that Compose reads. `variables` are for the Compose files, and an `env_file` is for a service."""
+
+    path: Path
+    kind: Literal["compose", "variables", "env_file"]
+
+
+@dataclass(frozen=True)
+class Assignment:
+    """An entry of a file of variables. `name` is empty if the line is not of the form NAME or NAME=VALUE."""
+
+    line: int
+    name: str
+    quote: str
+    value: str | None
+
+
+def read(path: Path) -> str:
+    """Return the text of a file, or raise ApiError."""
+    try:
+        return path.read_text(encoding="utf-8-sig")
+    except (OSError, UnicodeError) as error:
+        raise ApiError(f"Cannot read {path}: {error}") from None
+
+
+def assignments(text: str) -> Iterator[Assignment]:
+    """Yield the entries of a file such as `.env`. Their variables and escape sequences are left as they are."""
+    for match in _ASSIGNMENT.finditer(text):
+        if match["name"] or match["invalid"]:
+            value = match["value"]
+            quote = value[0] if value and value[0] in "'\"" else ""
+            line = text.count("\n", 0, match.start()) + 1
+            yield Assignment(line, match["name"] or "", quote, value[1:-1] if quote else value)
+
+
+class _Composer(yaml.SafeLoader):
+    def compose_node(self, parent: Any, index: Any) -> Any:
+        """Let an anchor be defined again, as YAML and Compose 2 do."""
+        event = self.peek_event()  # type: ignore[no-untyped-call]
+        if not isinstance(event, yaml.AliasEvent):
+            self.anchors.pop(event.anchor, None)
+        return super().compose_node(parent, index)
+
+
+def parse(path: Path) -> list[yaml.Node]:
+    """Return the YAML documents of a file as nodes, which have their line and spelling, and can have any tag."""
+    try:
+        return list(yaml.compose_all(read(path), _Composer))
+    except yaml.YAMLError as error:
+        mark = getattr(error, "problem_mark", None)
+        place = f"{path}, line {mark.line + 1}" if mark else path
+        raise ApiError(f"Cannot read {place}: {getattr(error, 'problem', 'it is not YAML')}") from None
+
+
+def entries(node: yaml.Node | None) -> list[yaml.Node]:
+    """Return the entries of a setting that is a list, a single value or missing."""
+    if isinstance(node, yaml.SequenceNode):
+        return list(node.value)
+    return [node] if node else []
+
+
+def fields(node: yaml.Node | None, _within: Sequence[yaml.Node] = ()) -> dict[str, yaml.Node]:
+    """Return the entries of a mapping, including those that `<<` merges into it. Any other node has none."""
+    if not isinstance(node, yaml.MappingNode) or node in _within:
+        return {}
+    own = {str(key.value): value for key, value in node.value if key.value != "<<"}
+    for base in (base for key, value in node.value if key.value == "<<" for base in entries(value)):
+        own = fields(base, (*_within, node)) | own
+    return own
+
+
+def external_volumes(path: Path) -> Iterator[str]:
+    """Yield the keys of the volumes that have the setting `external` in a Compose file."""
+    for document in map(fields, parse(path)):
+        yield from (key for key, volume in fields(document.get("volumes")).items() if "external" in fields(volume))
+
+
+def find(reader: Reader, paths: Sequence[Path]) -> Iterator[Source]:
+    """Yield the existing files that Compose reads for some Compose files, in any profile, each before it is opened."""
+    variables = reader.env_files or (reader.directory / ".env",)
+    search = _Search(replace(reader, env_files=()), set())
+    return search.project(paths, reader.directory, variables)
+
+
+@dataclass(frozen=True)
+class _Search:
+    """Follows `include`, `extends` and `env_file`. `seen` has the Compose files that it has opened."""
+
+    reader: Reader
+    seen: set[tuple[str, str]]
+
+    def project(self, paths: Sequence[Path], directory: Path, variables: Sequence[Path]) -> Iterator[Source]:
+        present = tuple(filter(Path.exists, variables))
+        yield from (Source(path, "variables") for path in present)
+        # The variables of an including project take precedence.
+        search = replace(self, reader=replace(self.reader, env_files=(*present, *self.reader.env_files)))
+        for path in paths:
+            yield from search._file(path, directory)
+
+    def _file(self, path: Path, directory: Path) -> Iterator[Source]:
+        key = (os.path.realpath(path), os.path.realpath(directory))
+        if key in self.seen or not path.exists():
+            return
+        self.seen.add(key)
+        yield Source(path, "compose")
+        for document in map(fields, parse(path)):
+            for entry in entries(document.get("include")):
+                yield from self._include(entry, directory)
+            for service in map(fields, fields(document.get("services")).values()):
+                for entry in (*entries(service.get("env_file")), *entries(service.get("label_file"))):
+                    found = self._paths(fields(entry).get("path", entry), directory)
+                    yield from (Source(env_file, "env_file") for env_file in found if env_file.exists())
+                for base in self._paths(fields(service.get("extends")).get("file"), directory):
+                    yield from self._file(base, base.parent)
+
+    def _include(self, entry: yaml.Node, directory: Path) -> Iterator[Source]:
+        options = fields(entry)
+        paths = self._paths(options.get("path", entry), directory)
+        if paths:
+            inner = [*self._paths(options.get("project_directory"), directory), paths[0].parent][0]
+            variables = self._paths(options.get("env_file"), directory) or [inner / ".env"]
+            yield from self.project(paths, inner, variables)
+
+    def _paths(self, node: yaml.Node | None, directory: Path) -> list[Path]:
+        texts = (self.reader.expand(entry.value) for entry in entries(node) if isinstance(entry, yaml.ScalarNode))
+        # Compose removes ".." from a path before it follows any symlink.
+        return [Path(os.path.normpath(directory / re.sub("^~/?", lambda _: f"{Path.home()}/", text))) for text in texts]
