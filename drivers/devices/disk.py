@@ -7,7 +7,18 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from lxdnode.drivers.config import Key, boolean, is_false, is_true, only_for, only_off, parse_integer, parse_size, size
+from lxdnode.drivers.config import (
+    Key,
+    boolean,
+    is_false,
+    is_true,
+    only_for,
+    only_off,
+    parse_integer,
+    parse_size,
+    size,
+    split_list,
+)
 from lxdnode.drivers.device_parts import Mount
 from lxdnode.drivers.devices import source_path
 from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Part
@@ -23,6 +34,8 @@ from lxdnode.drivers.storage.keys import INITIAL_ROOT_KEYS
 _PROPAGATION = ("private", "shared", "slave", "unbindable", "rprivate", "rshared", "rslave", "runbindable")
 _RECURSIVE = "The recursive option is only supported for additional bind-mounted paths."
 _RAW_OPTIONS = "raw.mount.options"
+_TMPFS_OPTIONS = ("nodev", "noexec", "nosuid")
+"""The mount options of a tmpfs. They only restrict it, so that any project may use them."""
 _OTHER_VOLUME_TYPES = ("container", "image", "virtual-machine")
 _MAX_SUBPATH_DEPTH = 32
 GENERATED_SOURCES = ("cloud-init:config", "agent:config")
@@ -95,6 +108,11 @@ def _check(device: Device) -> None:
         _check_volume(device)
     if not pool and source.startswith(("tmpfs:", "tmpfs-overlay:")) and not is_tmpfs(device):
         raise ValueError(f'The source "{source}" is not supported. Use "tmpfs:" for an empty file system')
+    if is_tmpfs(device) and not set(split_list(device.get(_RAW_OPTIONS, ""))).issubset(_TMPFS_OPTIONS):
+        raise ValueError(
+            f'The "{_RAW_OPTIONS}" of a tmpfs can only be {", ".join(_TMPFS_OPTIONS)}. '
+            'Use "size", "readonly" and "initial.*" for other options'
+        )
     if not pool and source.startswith(("ceph:", "cephfs:")):
         raise ValueError(f'Ceph sources such as "{source}" are not supported. Use a custom volume of a Ceph pool')
     if pool and path != "/" and is_true(device.get("shift")):
@@ -108,7 +126,7 @@ def _unused(device: Device) -> list[str]:
     """Return the keys of a disk that are for other kinds of sources."""
     keys = [] if is_root(device) else [f"initial.{key}" for key in initial_volume_config(device)]
     if is_tmpfs(device):
-        keys += (_RAW_OPTIONS, "shift", "limits.read", "limits.write", "limits.max")
+        keys += ("shift", "limits.read", "limits.write", "limits.max")
     else:
         keys += [_RAW_OPTIONS] if device.get("pool") or is_root(device) else []
         keys += () if subpath(device) else initial_owner.INITIAL_KEYS
@@ -185,6 +203,11 @@ def _mount_tmpfs(context: DeviceContext) -> Path:
     try:
         initial_owner.apply(Path(f"/proc/self/fd/{tree}"), context.entry, context.idmap, "1777")
         mount_api.set_nodev(tree)
+        options = split_list(context.entry.get(_RAW_OPTIONS, ""))
+        if "noexec" in options:
+            mount_api.set_noexec(tree)
+        if "nosuid" in options:
+            mount_api.set_nosuid(tree)
         if is_true(context.entry.get("readonly")):
             mount_api.set_read_only(tree)
         mount_api.move_mount(tree, target)
@@ -344,7 +367,11 @@ DISK = DeviceType(
             extension="container_disk_shift",
             doc="Whether files of a host path have the same owners in the container as on the host",
         ),
-        Key(_RAW_OPTIONS, extension="container_raw_mount", doc="Mount options for a source that is a block device"),
+        Key(
+            _RAW_OPTIONS,
+            extension="container_raw_mount",
+            doc="Mount options for a source that is a block device, or `noexec` and `nosuid` for a tmpfs",
+        ),
         # Containers ignore these, whatever their values.
         Key("boot.priority", live=True, doc="A VM boots from the device with the highest; 1 for the root disk"),
         Key("io.bus", default="virtio-scsi", live=True, doc="For a VM: `virtio-scsi`, `virtio-blk` or `nvme`"),

@@ -14,6 +14,7 @@ _CWD, _CLONE, _RECURSIVE, _EMPTY_PATH = -100, 1, 0x8000, 0x1000
 _FROM_EMPTY, _TO_EMPTY = 0x4, 0x40
 _DETACH, _NO_FOLLOW = 2, 8
 _READ_ONLY, _NO_SET_ID, _NO_DEVICES, _IDMAP, _NO_LINKS = 0x1, 0x2, 0x4, 0x00100000, 0x00200000
+_NO_EXECUTION = 0x8
 PROPAGATION: dict[str, int] = {"unbindable": 1 << 17, "private": 1 << 18, "slave": 1 << 19, "shared": 1 << 20}
 """Mount propagation flags by name."""
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -73,6 +74,11 @@ def set_nosuid(tree: int, *, recursive: bool = False) -> None:
 def set_nodev(tree: int, *, recursive: bool = False) -> None:
     """Set `nodev` on a mount, which disables its device nodes."""
     _mount_setattr(tree, recursive, _Attributes(set=_NO_DEVICES))
+
+
+def set_noexec(tree: int) -> None:
+    """Set `noexec` on a mount, so that its files cannot be executed."""
+    _mount_setattr(tree, False, _Attributes(set=_NO_EXECUTION))
 
 
 def set_nosymfollow(tree: int, *, recursive: bool = False) -> None:

@@ -82,6 +82,7 @@ async def attach(
     working_directory: str = "/",
     user: int = 0,
     group: int = 0,
+    added_capabilities: int = 0,
     has_interception: bool = False,
 ) -> Command:
     """Start a command in a running container.
@@ -97,6 +98,7 @@ async def attach(
         environment: The command's complete environment.
         user: UID inside the container.
         group: GID inside the container.
+        added_capabilities: Bit mask of those that a command of root gets even if init has dropped them.
         has_interception: Whether the container's system calls are intercepted.
 
     Raises:
@@ -122,6 +124,7 @@ async def attach(
             directory=working_directory,
             user=user,
             group=group,
+            added_capabilities=added_capabilities,
             attempts=_ATTEMPTS_WITH_INTERCEPTION if has_interception else 1,
         )
     except DriverError as error:

@@ -129,10 +129,15 @@ def is_default_rule(rule: str) -> bool:
 
 @dataclass(frozen=True)
 class Application:
-    """The command line of an application container's init, and the file that gets its wait status."""
+    """The command line of an application container's init, and the file that gets its wait status.
+
+    Attributes:
+        no_new_privileges: Whether init and all commands get PR_SET_NO_NEW_PRIVS.
+    """
 
     init: str
     wait_status: Path
+    no_new_privileges: bool = False
 
 
 @dataclass(frozen=True)
@@ -255,6 +260,8 @@ def _application(application: Application) -> Iterable[str]:
     yield f"lxc.init.cmd = {application.init}"
     yield f"lxc.hook.post-stop = sh -c {shlex.quote(_STATUS_HOOK)} {shlex.quote(str(application.wait_status))}"
     yield "lxc.mount.entry = shm dev/shm tmpfs nosuid,nodev,create=dir 0 0"
+    if application.no_new_privileges:
+        yield "lxc.no_new_privs = 1"
 
 
 def cgroup_names(group: str) -> tuple[str, str]:

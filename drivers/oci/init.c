@@ -2,11 +2,13 @@
  * PID 1 of an application container: starts the application, forwards signals to it, reaps orphans, and exits with its
  * status. It is linked statically, because the image need not have a C library.
  *
- * Usage: init COMMAND_FILE
+ * Usage: init COMMAND_FILE [CAPABILITIES]
+ *
+ * CAPABILITIES is the hexadecimal mask of those that the container's processes may have. By default they have all.
  *
  * The daemon holds a lock on the file until the container is ready. It then consists of NUL-terminated fields:
  *
- *     IS_INIT UID GID DIRECTORY PROGRAM   COUNT GROUP...   COUNT ARGUMENT...   COUNT NAME=VALUE...
+ *     IS_INIT UID GID DIRECTORY PROGRAM   COUNT GROUP...   COUNT ARGUMENT...   COUNT NAME=VALUE...   DOMAIN_NAME
  *
  * If IS_INIT is 1, the application replaces this process. If the daemon dies first, the file is incomplete.
  */
@@ -14,9 +16,11 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <grp.h>
+#include <linux/capability.h>
 #include <net/if.h>
 #include <signal.h>
 #include <stdbool.h>
+#include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -24,8 +28,10 @@
 #include <sys/ioctl.h>
 #include <sys/mman.h>
 #include <sys/mount.h>
+#include <sys/prctl.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
+#include <sys/syscall.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
@@ -117,7 +123,10 @@ static _Noreturn void execute(void)
         groups[i] = read_number();
     char **arguments = read_list();
     char **environment = read_list();
+    const char *domain = read_text();
 
+    if (*domain && setdomainname(domain, strlen(domain)) != 0)
+        fail(SETUP_FAILED, "set", "the domain name");
     setsid();
     /* Let the application reopen the console as /dev/stdout, also after it has switched to another user. */
     if (isatty(STDOUT_FILENO) && (fchown(STDOUT_FILENO, uid, -1) != 0 || fchmod(STDOUT_FILENO, 0622) != 0))
@@ -167,16 +176,65 @@ static void share_streams(void)
         fprintf(stderr, "lxd-node: only root can write to /proc/1/fd/1: %s. Use /dev/stdout\n", strerror(errno));
 }
 
+/* Limit what any program gets when it is executed. This process keeps its capabilities, which it still needs. */
+static void limit_bounding_set(uint64_t kept)
+{
+    for (int number = 0; number < 64; number++) {
+        if (!(kept >> number & 1) && prctl(PR_CAPBSET_READ, number) == 1 && prctl(PR_CAPBSET_DROP, number) != 0)
+            fail(SETUP_FAILED, "drop", "a capability");
+    }
+}
+
+static void limit_own_capabilities(uint64_t kept)
+{
+    struct __user_cap_header_struct header = {.version = _LINUX_CAPABILITY_VERSION_3};
+    struct __user_cap_data_struct sets[_LINUX_CAPABILITY_U32S_3];
+
+    if (syscall(SYS_capget, &header, sets) != 0)
+        fail(SETUP_FAILED, "read", "the capabilities");
+    for (size_t i = 0; i < _LINUX_CAPABILITY_U32S_3; i++) {
+        sets[i].permitted &= kept >> 32 * i;
+        sets[i].effective &= kept >> 32 * i;
+    }
+    if (syscall(SYS_capset, &header, sets) != 0)
+        fail(SETUP_FAILED, "drop", "a capability");
+}
+
+/*
+ * Start the application as a child. It waits until this process has given up its other capabilities, because an
+ * application with CAP_SYS_PTRACE could use them. Forwarding signals to another user takes CAP_KILL.
+ */
+static void start_child(uint64_t kept)
+{
+    int gate[2];
+    char nothing;
+
+    if (pipe2(gate, O_CLOEXEC) != 0 || (application = fork()) < 0)
+        fail(SETUP_FAILED, "start", "the application");
+    if (application == 0) {
+        close(gate[1]);
+        if (read(gate[0], &nothing, 1) != 0)
+            fail(SETUP_FAILED, "start", "the application");
+        execute();
+    }
+    limit_own_capabilities(kept | 1 << CAP_KILL);
+    close(gate[0]);
+    close(gate[1]);
+}
+
 int main(int argc, char **argv)
 {
     sigset_t all;
     int status;
 
-    if (argc != 2)
+    if (argc != 2 && argc != 3)
         return SETUP_FAILED;
     /* The kernel discards a signal for PID 1 that is neither blocked nor handled. */
     sigfillset(&all);
     sigprocmask(SIG_SETMASK, &all, NULL);
+    /* Before the wait, because commands can already be executed meanwhile, and they get this bounding set. */
+    uint64_t capabilities = argc == 3 ? strtoull(argv[2], NULL, 16) : UINT64_MAX;
+    limit_bounding_set(capabilities);
     wait_for_command(argv[1]);
     enable_loopback();
     /* Take the console as the controlling terminal. Otherwise the application would get it by opening it. */
@@ -184,13 +242,11 @@ int main(int argc, char **argv)
     ioctl(STDIN_FILENO, TIOCSCTTY, 0);
 
     bool is_init = read_number();
-    if (!is_init && isatty(STDOUT_FILENO))
-        share_streams();
-    application = is_init ? 0 : fork();
-    if (application < 0)
-        fail(SETUP_FAILED, "start", "the application");
-    if (application == 0)
+    if (is_init)
         execute();
+    if (isatty(STDOUT_FILENO))
+        share_streams();
+    start_child(capabilities);
     set_all_handlers((struct sigaction){.sa_sigaction = forward, .sa_flags = SA_SIGINFO});
     while (wait(&status) != application)
         continue;

@@ -15,9 +15,14 @@ from lxdnode.drivers.linux.idmap import IdMap
 from lxdnode.drivers.network.allocation import NONE, DhcpServer
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import NETWORK, is_set
+from lxdnode.drivers.oci import hardening, process
 
 DHCP_TIMEOUT = 20
 """Seconds for which a NIC asks for its first lease."""
+PREPARATION_CAPABILITIES = hardening.mask_of(["DAC_READ_SEARCH", "SYS_ADMIN"])
+"""What the command of `preparation` needs, even if the application has no capabilities."""
+CHANGE_CAPABILITIES = hardening.mask_of(["NET_ADMIN", "NET_BIND_SERVICE", "NET_RAW"])
+"""Likewise for the commands of `changes`. The DHCP client keeps these."""
 _FIRST_METRIC = 100
 _MAX_PING_GID = 2**31 - 1
 
@@ -124,7 +129,7 @@ def _has_dhcp(nic: Device, network: Mapping[str, str] | None) -> bool:
     return (is_set(network, "ipv4.address") or is_fan(network)) and not is_false(network.get("ipv4.dhcp"))
 
 
-def preparation(config: Mapping[str, str], files: Iterable[str]) -> str:
+def preparation(config: Mapping[str, str], instance: str, files: Iterable[str]) -> str:
     """Return the shell command that generates the named files of /etc, starting with an instance's `oci.dns.*`."""
     domain = config.get("oci.dns.domain", "")
     lines = (
@@ -132,7 +137,9 @@ def preparation(config: Mapping[str, str], files: Iterable[str]) -> str:
         ["domain", domain],
         ["search", *split_list(config.get("oci.dns.search", "")), domain],  # This line overrides `domain`.
     )
-    return shlex.join(["prepare", "\n".join(map(" ".join, lines)), *files])
+    names = " ".join(process.own_names(config, instance))
+    access = "ro" if hardening.is_read_only(config) else "rw"
+    return shlex.join(["prepare", instance, names, "\n".join(map(" ".join, lines)), access, *files])
 
 
 def changes(old: Interfaces, new: Interfaces) -> Iterator[str]:

@@ -7,18 +7,22 @@ set -e
 tools=/dev/.lxd-node
 state=/dev/.lxd-node-network
 bb=$tools/busybox
-read -r own_name < /proc/sys/kernel/hostname
 
-# prepare RESOLVER_LINES FILE...: cover these files of /etc with generated ones.
+# prepare INSTANCE OWN_NAMES RESOLVER_LINES ro|rw FILE...: cover these files of /etc with generated ones.
 prepare() {
     $bb mkdir -m 755 $state
     umask 022
-    echo "$1" > $state/configured
-    echo "$own_name" > $state/hostname
-    shift
+    local access="$4" host_name
+    read -r host_name < /proc/sys/kernel/hostname
+    echo "$host_name" > $state/hostname
+    echo "$1" > $state/instance
+    echo "$2" > $state/names
+    echo "$3" > $state/configured
+    shift 4
     write_files
     for file; do
         $bb mount -n -o bind "$state/$file" "/etc/$file"
+        [ "$access" = rw ] || $bb mount -n -o remount,bind,ro "$state/$file" "/etc/$file"
     done
 }
 
@@ -63,8 +67,10 @@ add_default_route() {
 
 # lease INTERFACE METRIC SECONDS: get an IPv4 address. udhcpc stays in the background to renew it.
 lease() {
+    local instance
+    read -r instance < $state/instance  # Not the host name, because a DHCP server may publish the name in DNS.
     metric=$2 $bb udhcpc -n -t "$3" -T 1 -i "$1" -p "$state/pid.$1" -s $tools/network.sh -O search \
-        -O staticroutes -x "hostname:$own_name" > /dev/null 2>&1 && [ -s "$state/facts.lease.$1" ] && return
+        -O staticroutes -x "hostname:$instance" > /dev/null 2>&1 && [ -s "$state/facts.lease.$1" ] && return
     echo "$1 got no address by DHCP within $3 seconds. Set its ipv4.address to ADDRESS/PREFIX, or to none"
     return 1
 }
@@ -102,7 +108,8 @@ drop_lease() {
 
 # Generate hosts and resolv.conf from the facts, which are lines of the form `address|nameserver|domain|search VALUE...`.
 write_files() {
-    local hosts='' resolver='' domains='' seen=' ' replaced='' file kind values value
+    local hosts='' resolver='' domains='' seen=' ' replaced='' file kind values value own_names
+    read -r own_names < $state/names
     for file in "$state/configured" "$state"/facts.*; do
         [ -e "$file" ] || continue
         while read -r kind values; do
@@ -111,7 +118,7 @@ write_files() {
                 case $seen in *" $kind=$value "*) continue ;; esac
                 seen="$seen$kind=$value "
                 case $kind in
-                    address) hosts="$hosts$value $own_name\n" ;;
+                    address) hosts="$hosts$value $own_names\n" ;;
                     search) domains="$domains $value" ;;
                     *) resolver="$resolver$kind $value\n" ;;
                 esac
@@ -120,7 +127,7 @@ write_files() {
         # The servers of oci.dns.nameservers replace those of the networks.
         case $file$seen in "$state/configured"*" nameserver="*) replaced=nameserver ;; esac
     done
-    write_if_changed hosts "127.0.0.1 localhost\n::1 localhost ip6-localhost\n${hosts:-127.0.1.1 $own_name\n}"
+    write_if_changed hosts "127.0.0.1 localhost\n::1 localhost ip6-localhost\n${hosts:-127.0.1.1 $own_names\n}"
     write_if_changed resolv.conf "$resolver${domains:+search$domains\n}"
 }
 

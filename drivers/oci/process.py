@@ -7,7 +7,7 @@ import os
 import re
 import shlex
 import stat
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import PurePosixPath
@@ -19,14 +19,15 @@ from lxdnode.drivers.linux.process import signal_number
 from lxdnode.drivers.oci.config import ImageConfig, application_of
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-_SYSTEM_INITS = (
-    "/sbin/init",
-    "/usr/sbin/init",
-    "/usr/local/sbin/init",
-    "/lib/systemd/systemd",
-    "/usr/lib/systemd/systemd",
+_SYSTEM_INITS = tuple(
+    f"{parent}/{name}"
+    for parent in (*DEFAULT_PATH.split(":"), "/lib/systemd", "/usr/lib/systemd")
+    for name in ("init", "openrc-init", "runit-init", "systemd")
 )
-"""These work only as PID 1. They count as arguments too, because a script may end with `exec "$@"`."""
+"""These work only as PID 1. They count as arguments too, because a script may end with `exec "$@"`.
+
+Distributions merge `bin` and `sbin` in different ways, so every directory of programs counts.
+"""
 _INITS = (*_SYSTEM_INITS, "/init", "/s6-init")
 _S6_OVERLAY = "/package/admin/s6-overlay"
 """An image that has this directory needs PID 1 too: its entry point may be a script that ends with `exec /init`."""
@@ -78,6 +79,18 @@ def check_directory(value: str) -> None:
         raise ValueError("The directory must be an absolute path")
 
 
+def check_host_name(value: str) -> None:
+    """Raise ValueError unless the kernel and /etc/hosts can have a value as a host name or a domain name."""
+    if value and not re.fullmatch(r"\w[\w.-]{0,63}", value, re.ASCII):
+        raise ValueError("Use at most 64 letters, digits, dots, hyphens and underscores")
+
+
+def check_signal(value: str) -> None:
+    """Raise ValueError unless a value is the name or the number of a signal."""
+    if value and not signal_number(value):
+        raise ValueError(f'Unknown signal "{value}". Use a name such as SIGINT, or a number')
+
+
 def _image(config: Mapping[str, str]) -> ImageConfig:
     return application_of(config) or ImageConfig()
 
@@ -88,11 +101,7 @@ def image_environment(config: Mapping[str, str]) -> dict[str, str]:
     if image is None:
         return {}
     entries = (entry.partition("=") for entry in image.env or () if "\0" not in entry)
-    empty = config.get("oci.empty_variables", "")
-    try:
-        check_variable_names(empty)  # An import can bring any value.
-    except ValueError as error:
-        raise InvalidSetting(f"Invalid oci.empty_variables: {error}") from None
+    empty = _checked(config, "oci.empty_variables", check_variable_names)
     return {name: value for name, _, value in entries if name} | dict.fromkeys(shlex.split(empty), "")
 
 
@@ -137,10 +146,32 @@ def volume_paths(config: Mapping[str, str]) -> list[str]:
 
 def stop_signal(config: Mapping[str, str]) -> int:
     """Return the number of the signal that asks the application to exit."""
-    given = _image(config).stop_signal or "SIGTERM"
+    given = _checked(config, "oci.stop_signal", check_signal) or _image(config).stop_signal or "SIGTERM"
     if number := signal_number(given):
         return number
     raise InvalidSetting(f'The image has the unknown stop signal "{given}". Correct it in image.oci.config')
+
+
+def host_name(config: Mapping[str, str], instance: str) -> str:
+    """Return the host name of the application whose instance has the name `instance`."""
+    return _checked(config, "oci.hostname", check_host_name) or instance
+
+
+def own_names(config: Mapping[str, str], instance: str) -> list[str]:
+    """Return the names of an application's own address in /etc/hosts. The first is what `hostname -f` prints."""
+    name = host_name(config, instance)
+    domain = _checked(config, "oci.domainname", check_host_name)
+    return list(dict.fromkeys([f"{name}.{domain}" if domain else name, name, name.partition(".")[0]]))
+
+
+def _checked(config: Mapping[str, str], key: str, check: Callable[[str], None]) -> str:
+    """Return the value of a key after validating it again, because an import can bring any value."""
+    value = config.get(key, "")
+    try:
+        check(value)
+    except ValueError as error:
+        raise InvalidSetting(f"Invalid {key}: {error}") from None
+    return value
 
 
 def user(root: Root, config: Mapping[str, str]) -> User:
@@ -200,6 +231,7 @@ def encode(root: Root, config: Mapping[str, str], account: User, variables: Mapp
     fields: list[object] = [int(is_init), account.uid, account.gid, directory(config), program]
     for values in (account.groups, command, [f"{name}={value}" for name, value in environment.items()]):
         fields += [len(values), *values]
+    fields.append(config.get("oci.domainname", ""))
     if any("\0" in str(field) for field in fields):
         raise InvalidSetting("The command, working directory and environment must not contain NUL bytes")
     return "".join(f"{field}\0" for field in fields).encode()

@@ -1,5 +1,6 @@
 """The programs, mount points and volume owners that an application needs in its container. All functions block."""
 
+import errno
 import os
 import shutil
 from collections.abc import Collection, Iterable
@@ -109,22 +110,29 @@ def create_directory(root: Root, path: str, attributes: Attributes) -> None:
             root.make_directory(directory, attributes)
 
 
+def create_working_directory(container: Root, image: Root, path: str, user: User) -> None:
+    """Create a missing working directory for the application's user, also in a read-only root file system."""
+    attributes = Attributes(user.uid, user.gid, 0o755)
+    try:
+        create_directory(container, path, attributes)
+    except OSError as error:
+        if error.errno != errno.EROFS:
+            raise
+        create_directory(image, path, attributes)
+        if not container.exists(path):  # It is on a read-only disk.
+            raise
+
+
 def give_empty_volume(container: Root, image: Root, path: str, user: User) -> None:
-    """Give an empty, root-owned volume at `path` to the application's user, with the mode of the directory below it.
+    """Give the empty volume at `path` to the application's user if root owns it, with the mode of the directory below.
 
     If that user is root, the volume gets the directory's owner too, since such applications drop their privileges.
     """
     status = container.status(path)
     if status.type != "directory" or status.uid or status.gid:
         return
-    try:
-        names = container.list(path)
-        if names == [LOST_AND_FOUND]:  # Databases refuse a directory that has it. fsck creates it again.
-            container.delete(f"{path}/{LOST_AND_FOUND}")
-        elif names:
-            return
-    except OSError:  # One of the two has files.
-        return
+    with suppress(OSError):  # Databases refuse a directory that has it. fsck creates it again.
+        container.delete(f"{path}/{LOST_AND_FOUND}")
     below = Attributes(0, 0, 0o755)
     with suppress(OSError):  # The mount point is on another disk.
         covered = image.status(path)

@@ -13,7 +13,6 @@ import stat
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from itertools import islice
 from pathlib import Path
 
 import trio
@@ -28,7 +27,7 @@ from lxdnode.drivers.linux.directories import open_directory
 from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.linux.idmap import IdMap, is_same, to_host
 from lxdnode.drivers.linux.idmap_shift import shift
-from lxdnode.drivers.oci import mount_paths
+from lxdnode.drivers.oci import empty_volumes, mount_paths
 from lxdnode.drivers.oci.runtime_files import LOST_AND_FOUND
 from lxdnode.drivers.storage import fsutil
 
@@ -104,16 +103,12 @@ def _is_due(top: Path, device: Device) -> bool:
     with suppress(OSError):
         os.getxattr(top, _FILLED)
         return False
-    names = _first_names(top) - {STAGE}
-    if names == {LOST_AND_FOUND}:
-        with suppress(NotADirectoryError), open_directory(top / LOST_AND_FOUND) as found:
-            return not _first_names(_pinned(found))
-    return not names
+    return empty_volumes.is_empty(top, ignored=[STAGE])
 
 
-def _first_names(directory: Path) -> set[str]:
+def _has_entries(directory: Path) -> bool:
     with os.scandir(directory) as entries:
-        return {entry.name for entry in islice(entries, 3)}
+        return any(entries)
 
 
 def _pinned(descriptor: int) -> Path:
@@ -130,7 +125,7 @@ def _open_source(opened: ExitStack, top: Path, device: Device, rootfs: Path) -> 
             source = _pinned(opened.enter_context(image.directory(path)))
         except (FileNotFoundError, NotADirectoryError, DriverError):  # The mount reports a path that is refused.
             return None
-    return source if _first_names(source) else None
+    return source if _has_entries(source) else None
 
 
 @contextmanager
@@ -176,11 +171,9 @@ def _move_into_place(top: Path, target: Target) -> None:
             return
         with suppress(OSError):  # Databases refuse a directory that has it. fsck creates it again.
             (top / LOST_AND_FOUND).rmdir()
-        with os.scandir(files) as entries:
-            for entry in entries:
-                if not os.path.lexists(top / entry.name):  # A running instance may have written it meanwhile.
-                    (files / entry.name).rename(top / entry.name)
-        _adopt_owner(top, files.stat(), target)
+        _move_entries(files, top, "", empty_volumes.mount_points(top), target.idmap)
+        if not target.has_initial_owner:
+            _adopt_owner(top, files.stat(), target.idmap)
         try:
             os.setxattr(top, _FILLED, b"1")
         except OSError as error:
@@ -192,12 +185,31 @@ def _move_into_place(top: Path, target: Target) -> None:
             (top / STAGE).rmdir()
 
 
-def _adopt_owner(top: Path, copied: os.stat_result, target: Target) -> None:
-    """Give a volume that still belongs to root the owner and mode of the copied directory."""
-    status = top.stat()
-    if not target.has_initial_owner and (status.st_uid, status.st_gid) == to_host(target.idmap, 0, 0):
-        top.chmod(stat.S_IMODE(copied.st_mode))  # First, because a repetition depends on the owner.
-        os.chown(top, copied.st_uid, copied.st_gid)
+def _move_entries(files: Path, directory: Path, prefix: str, mount_points: set[str], idmap: IdMap) -> None:
+    """Move copied files into a directory of the volume, whose path there is `prefix`.
+
+    A mount point is filled instead of being replaced, which would unmount the disk of a running container.
+    """
+    with os.scandir(files) as entries:
+        for name in (entry.name for entry in entries):
+            if not os.path.lexists(directory / name):  # A running instance may have written it meanwhile.
+                (files / name).rename(directory / name)
+            elif prefix + name in mount_points:
+                with (
+                    suppress(NotADirectoryError),
+                    open_directory(files / name) as copied,
+                    open_directory(directory / name) as present,
+                ):
+                    _move_entries(_pinned(copied), _pinned(present), f"{prefix}{name}/", mount_points, idmap)
+                    _adopt_owner(_pinned(present), os.fstat(copied), idmap)
+
+
+def _adopt_owner(directory: Path, copied: os.stat_result, idmap: IdMap) -> None:
+    """Give a directory that still belongs to root the owner and mode of the copied one."""
+    status = directory.stat()
+    if (status.st_uid, status.st_gid) == to_host(idmap, 0, 0):
+        directory.chmod(stat.S_IMODE(copied.st_mode))  # First, because a repetition depends on the owner.
+        os.chown(directory, copied.st_uid, copied.st_gid)
 
 
 async def _remove_stage(top: Path) -> None:

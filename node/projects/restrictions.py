@@ -198,6 +198,7 @@ KEY_RULES = {
         limits.hugepages.64KB limits.hugepages.1MB limits.hugepages.2MB limits.hugepages.1GB
         boot.autorestart oci.cwd oci.dns.domain oci.dns.nameservers oci.dns.search oci.entrypoint oci.gid oci.uid
         oci.command oci.empty_variables oci.init stack.name
+        oci.capabilities oci.domainname oci.hostname oci.no_new_privileges oci.readonly oci.stop_signal
         nvidia.driver.capabilities nvidia.require.cuda nvidia.require.driver
         linux.sysctl.net.* linux.sysctl.fs.mqueue.* linux.sysctl.kernel.domainname linux.sysctl.kernel.msgmax
         linux.sysctl.kernel.msgmnb linux.sysctl.kernel.msgmni linux.sysctl.kernel.sem
@@ -535,6 +536,7 @@ def _check_device(view: View, project: Project, rule: _DeviceRule, device: Devic
     else:
         rule.check(view, project, device)
     if _setting(project, rule.restriction) != "allow":
-        for key in sorted(device.keys() - rule.managed_keys - {"type"}):
+        harmless = {"type", "raw.mount.options"} if is_tmpfs(device) else {"type"}  # A tmpfs takes only restrictions.
+        for key in sorted(device.keys() - rule.managed_keys - harmless):
             if not key.startswith(("user.", "initial.user.")) and not DEVICE_TYPES[device["type"]].table.ignores(key):
                 raise _Violation(f'Use of "{key}" is forbidden', rule.restriction)

@@ -33,7 +33,15 @@ from lxdnode.drivers.linux import seccomp_keys
 from lxdnode.drivers.linux.idmap import parse_raw
 from lxdnode.drivers.linux.limits import HUGE_PAGE_SIZES
 from lxdnode.drivers.network.keys import domain_name
-from lxdnode.drivers.oci.process import check_account, check_command, check_directory, check_variable_names
+from lxdnode.drivers.oci.hardening import check_capabilities
+from lxdnode.drivers.oci.process import (
+    check_account,
+    check_command,
+    check_directory,
+    check_host_name,
+    check_signal,
+    check_variable_names,
+)
 from lxdnode.drivers.storage.keys import check_expiry
 from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, check_backup_schedule, check_pattern, check_schedule
 from lxdnode.node.records import healthcheck_keys, ssh_keys
@@ -100,6 +108,11 @@ _process_key = partial(Key, extension="instance_oci_entrypoint")
 _resolver_key = partial(Key, extension="oci_network_config")
 APPLICATION_KEYS = (
     Key(
+        "oci.capabilities",
+        check_capabilities,
+        doc="Comma-separated capabilities to which an application and its commands are limited, or `none`",
+    ),
+    Key(
         "oci.command",
         check_command,
         secret=True,
@@ -113,6 +126,7 @@ APPLICATION_KEYS = (
         doc="Comma-separated DNS servers of an application, instead of its networks'",
     ),
     _resolver_key("oci.dns.search", list_of(domain_name), doc="Comma-separated first search domains of an application"),
+    Key("oci.domainname", check_host_name, doc="Domain that follows an application's host name in its full name"),
     Key(
         "oci.empty_variables",
         check_variable_names,
@@ -125,7 +139,16 @@ APPLICATION_KEYS = (
         doc="Replaces an application's entry point and command, with a shell's quoting",
     ),
     _process_key("oci.gid", check_account, doc="GID or group name of an application, instead of its user's groups"),
+    Key("oci.hostname", check_host_name, doc="Host name of an application, instead of its instance's name"),
     Key("oci.init", boolean, "true", doc="If false, an application is PID 1 itself. An init system always is"),
+    Key(
+        "oci.no_new_privileges",
+        boolean,
+        "false",
+        doc="Whether setuid bits and file capabilities are ignored in an application",
+    ),
+    Key("oci.readonly", boolean, "false", doc="Whether an application's root file system is read-only"),
+    Key("oci.stop_signal", check_signal, doc="Signal that asks an application to exit, instead of its image's"),
     _process_key("oci.uid", check_account, doc="UID or user name of an application, instead of its image's user"),
     Key("updates.discard_data", boolean, "false", live=True, doc="Update even if files in a `VOLUME` are lost"),
     Key("updates.rollback_volumes", boolean, "false", live=True, doc="A failed update also restores the volumes"),

@@ -2,13 +2,13 @@
 
 import os
 from collections.abc import Iterator
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 import pytest
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.idmap import IdMap, Range
-from lxdnode.drivers.oci import volume_fill
+from lxdnode.drivers.oci import empty_volumes, volume_fill
 from lxdnode.drivers.oci.volume_fill import STAGE, Target
 from tests.harness.namespaces import run
 
@@ -88,6 +88,21 @@ async def test_other_volumes_are_left_alone(rootfs: Path, volume: Path, keys: di
     before = names(volume)
     await volume_fill.fill(Target(DISK | keys, volume, ()), rootfs, ())
     assert names(volume) == before
+
+
+async def test_mount_points_of_another_container_do_not_prevent_the_fill(rootfs: Path, volume: Path) -> None:
+    os.chown(rootfs / "data/sub", 7, 7)
+    empty_volumes.note_mount_points(volume, [PurePosixPath("sub/inner"), PurePosixPath("settings")])
+    (volume / "sub/inner").mkdir(parents=True)
+    (volume / "settings").write_text("data")
+    assert not volume_fill.is_due(volume, DISK)
+    (volume / "settings").write_text("")
+    before = (volume / "sub").stat()
+    await volume_fill.fill(Target(DISK, volume, ()), rootfs, ())
+    assert names(volume) == sorted([*NAMES, "settings"])
+    assert names(volume / "sub") == ["file", "inner"]
+    after = (volume / "sub").stat()
+    assert (after.st_ino, after.st_uid) == (before.st_ino, 7)
 
 
 async def test_volume_that_is_too_small_stays_empty(rootfs: Path, small: Path) -> None:

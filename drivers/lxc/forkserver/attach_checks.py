@@ -10,6 +10,7 @@ import select
 
 _NAMESPACES = ("user", "mnt", "pid", "net", "ipc", "uts", "cgroup")
 _PR_CAPBSET_READ = 23
+_PR_CAPBSET_DROP = 24
 _libc = ctypes.CDLL(None)
 
 
@@ -40,6 +41,12 @@ def dropped_capabilities(init: int) -> list[int]:
     with open(f"/proc/{init}/status", "rb") as status:
         kept = next(int(line.split()[1], 16) for line in status if line.startswith(b"CapBnd:"))
     return [number for number in range(64) if not kept >> number & 1 and _libc.prctl(_PR_CAPBSET_READ, number) >= 0]
+
+
+def drop(capabilities: list[int]) -> None:
+    """Remove capabilities from this process's bounding set. `has_any` tells whether that has failed."""
+    for number in capabilities:
+        _libc.prctl(_PR_CAPBSET_DROP, number)
 
 
 def has_any(capabilities: list[int]) -> bool:

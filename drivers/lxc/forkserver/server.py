@@ -255,7 +255,8 @@ def _start_command(request: Request, descriptors: Sequence[int], own: list[int])
     container.set_config_item("lxc.seccomp.allow_nesting", "1")
     if (wanted := attach_checks.namespaces(request["init"])) is None:
         raise ChildProcessError("the container's init, or its main thread, has exited")
-    dropped = attach_checks.dropped_capabilities(request["init"])
+    added = request.get("added_capabilities", 0)
+    dropped = [number for number in attach_checks.dropped_capabilities(request["init"]) if not added >> number & 1]
     for attempts_left in reversed(range(request.get("attempts", 1))):
         gate, opener = os.pipe()
         try:
@@ -287,6 +288,9 @@ def _enter(
     stdin, stdout, stderr = streams
     leaf, task_files = cgroups or (-1, [])
     lists = [(ctypes.c_int * (len(numbers) + 1))(*numbers, -1) for numbers in (task_files, private)]
+    flags = lxc.LXC_ATTACH_DEFAULT & ~(lxc.LXC_ATTACH_MOVE_TO_CGROUP if cgroups else 0)
+    if request.get("added_capabilities"):  # `_exec_command` drops the others.
+        flags &= ~lxc.LXC_ATTACH_DROP_CAPABILITIES
     # The binding forks without PyOS_BeforeFork. From Python 3.13 on, the child then aborts when it releases locks that
     # were never acquired (https://github.com/lxc/python3-lxc/issues/35).
     ctypes.pythonapi.PyOS_BeforeFork()
@@ -298,7 +302,7 @@ def _enter(
             stdin=stdin,
             stdout=stdout,
             stderr=stderr,
-            attach_flags=lxc.LXC_ATTACH_DEFAULT & ~(lxc.LXC_ATTACH_MOVE_TO_CGROUP if cgroups else 0),
+            attach_flags=flags,
             env_policy=lxc.LXC_ATTACH_CLEAR_ENV,
             extra_env_vars=[f"{name}={value}" for name, value in request["environment"].items()],
             initial_cwd="/",
@@ -327,6 +331,8 @@ def _exec_command(request: Request) -> None:
     try:
         reset_process.close_all_but(request["gate"])
         if (verdict := os.read(request["gate"], len(_GO))) == _GO:
+            if request.get("added_capabilities"):
+                attach_checks.drop(request["dropped"])
             if attach_checks.has_any(request["dropped"]):
                 raise PermissionError(
                     "the command would have capabilities that the container's init lacks. Restart the container"

@@ -19,8 +19,8 @@ _CONTAINER_KEYS = tuple(
     """
     limits.hugepages. limits.kernel. limits.memory.enforce limits.memory.swap limits.network.priority limits.processes
     linux. migration.incremental. nvidia. raw.idmap raw.lxc raw.seccomp security.devlxd.images security.idmap.
-    security.nesting security.privileged security.protection.shift security.syscalls. oci.entrypoint oci.cwd oci.uid
-    oci.gid oci.command oci.empty_variables oci.init oci.dns. updates. security.guestapi.images
+    security.nesting security.privileged security.protection.shift security.syscalls. oci. updates.
+    security.guestapi.images
     """.split()
 )
 """Prefixes of the keys that only containers have."""

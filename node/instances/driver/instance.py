@@ -73,6 +73,7 @@ class ExecSpec:
         directory: Working directory.
         user: UID inside the instance.
         group: GID inside the instance.
+        added_capabilities: Bit mask of those that root gets even if a container has dropped them. Never a client's.
     """
 
     command: Sequence[str]
@@ -83,15 +84,17 @@ class ExecSpec:
     directory: str
     user: int
     group: int
+    added_capabilities: int = 0
 
 
 @dataclass(frozen=True)
 class MainProcess:
-    """The UID, GID and working directory with which an application was started in its container."""
+    """The UID, GID, working directory and host name with which an application was started in its container."""
 
     uid: int = 0
     gid: int = 0
     directory: str = ""
+    host_name: str = ""
 
 
 class CommandStream(Protocol):

@@ -11,7 +11,7 @@ import shutil
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 import msgspec
 import trio
@@ -23,12 +23,12 @@ from lxdnode.drivers.devices.device import Device, Part
 from lxdnode.drivers.devices.nic.keys import expand_network
 from lxdnode.drivers.errors import DriverError, format_os_error
 from lxdnode.drivers.linux.blocking_io import run_blocking
-from lxdnode.drivers.linux.files import Attributes, Root
+from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.linux.idmap import IdMap, of_process, supports_idmapped_mount, to_host
 from lxdnode.drivers.linux.procfs import idmap_of, root_of
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.drivers.lxc.config_file import Application, Configuration
-from lxdnode.drivers.oci import mount_paths, network, process, runtime_files, volume_fill
+from lxdnode.drivers.oci import empty_volumes, hardening, mount_paths, network, process, runtime_files, volume_fill
 from lxdnode.drivers.oci.config import is_application
 from lxdnode.drivers.oci.runtime_files import TOOLS
 from lxdnode.drivers.storage.initial_owner import INITIAL_KEYS
@@ -65,6 +65,8 @@ class ApplicationStart:
         self._command = paths.tools / "command"
         self._disks: dict[str, Device] = {}
         """By mount point, once `place_mounts` has run."""
+        self._empty_volumes: set[str] = set()
+        """The mount points of the volumes that had no data at that moment."""
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
@@ -121,20 +123,44 @@ class ApplicationStart:
         with self._errors(), Root(self._rootfs, self._disk_map) as image:
             runtime_files.create_standard_mount_points(image)
             targets = runtime_files.place_mounts(image, mounts, self._instance.idmap)
+            self._find_empty_volumes(attached, targets)
         disks = (device.entry for device in attached.values() if device.entry["type"] == "disk")
         self._disks = {targets[one["path"]]: one for one in disks if one.get("path") in targets}
         return {name: AttachedDevice(one.entry, _moved(one.parts, targets)) for name, one in attached.items()}
 
+    def _find_empty_volumes(self, attached: Mapping[str, AttachedDevice], targets: Mapping[str, str]) -> None:
+        """Note which volumes are empty, before liblxc creates the mount points of other disks in them."""
+        parts = (part for device in attached.values() if disk.attaches_volume(device.entry) for part in device.parts)
+        paths = [PurePosixPath(path) for path in targets.values()]
+        for mount in parts:
+            if isinstance(mount, Mount) and empty_volumes.is_empty(mount.source):
+                top = PurePosixPath(targets[mount.path])
+                self._empty_volumes.add(str(top))
+                empty_volumes.note_mount_points(
+                    mount.source, [one.relative_to(top) for one in paths if top in one.parents]
+                )
+
     def prepare(self, configuration: Configuration) -> Configuration:
         """Create the files for the start, and return a system container's configuration adapted. This call blocks."""
+        config = self._instance.config
+        idmap = self._instance.idmap
         with self._errors():
-            self._paths.stop_signal.write_text(str(process.stop_signal(self._instance.config)))
-            tools = runtime_files.install_tools(self._paths.tools, is_privileged=not self._instance.idmap)
+            self._paths.stop_signal.write_text(str(process.stop_signal(config)))
+            tools = runtime_files.install_tools(self._paths.tools, is_privileged=not idmap)
+            init = f"{TOOLS}/init {TOOLS}/command"
+            if config.get("oci.capabilities"):
+                init += f" {hardening.kept_capabilities(config):x}"
+            host_name = process.host_name(config, self._instance.name)
+        sysctls = network.sysctls(idmap or of_process(os.getpid()))
+        if idmap:  # In a privileged container, they would change the host.
+            sysctls |= hardening.sysctls(config)
         return replace(
             configuration,
-            application=Application(f"{TOOLS}/init {TOOLS}/command", self._paths.wait_status),
+            application=Application(init, self._paths.wait_status, is_true(config.get("oci.no_new_privileges"))),
+            hostname=host_name,
+            readonly=configuration.readonly or hardening.is_read_only(config),
             parts=(*configuration.parts, *tools),
-            sysctls={**network.sysctls(self._instance.idmap or of_process(os.getpid())), **configuration.sysctls},
+            sysctls={**sysctls, **configuration.sysctls},
             # Only NVIDIA's hook needs variables from liblxc. The application gets them from the command file.
             environment=configuration.environment if configuration.mount_hook else {},
         )
@@ -145,27 +171,30 @@ class ApplicationStart:
         volumes = [
             path
             for path, device in self._disks.items()
-            if device.get("pool") and not is_true(device.get("readonly"))
+            if path in self._empty_volumes and not is_true(device.get("readonly"))
             if not _has_initial_owner(device, storage.volumes.find_for_disk(instance.project, device)[0])
         ]
         files = [name for name in runtime_files.GENERATED if not {"/etc", f"/etc/{name}"} & self._disks.keys()]
         with self._errors():
-            await _configure_network(view, instance, live, {}, network.preparation(instance.config, files))
+            await _configure_network(
+                view, instance, live, {}, network.preparation(instance.config, instance.name, files)
+            )
             await run_blocking(instance.id, self._write_command, live, volumes)
 
     def _write_command(self, live: ContainerHandle, volumes: list[str]) -> None:
         config = self._instance.config
         directory = process.directory(config)
-        variables = {"HOSTNAME": self._instance.name} | process.image_environment(config) | environment(config)
+        host_name = process.host_name(config, self._instance.name)
+        variables = {"HOSTNAME": host_name} | process.image_environment(config) | environment(config)
         with root_of(live.running.init, self._instance.idmap) as root, Root(self._rootfs, self._disk_map) as image:
             user = process.user(root, config)
             to_host(self._instance.idmap, user.uid, user.gid)  # Raises if the container does not have these IDs.
             for path in volumes:
                 runtime_files.give_empty_volume(root, image, path, user)
             runtime_files.create_volume_paths(root, process.volume_paths(config), user)
-            runtime_files.create_directory(root, directory, Attributes(user.uid, user.gid, 0o755))
+            runtime_files.create_working_directory(root, image, directory, user)
             self._command.write_bytes(process.encode(root, config, user, variables))
-        _save(self._paths.main_process, MainProcess(user.uid, user.gid, directory))
+        _save(self._paths.main_process, MainProcess(user.uid, user.gid, directory, host_name))
 
 
 def _has_initial_owner(device: Device, volume: Volume) -> bool:
@@ -230,7 +259,9 @@ async def _configure_network(
     unknown = {name: network.Interface("", one.metric) for name, one in (present | wanted).items()}
     _save(live.paths.interfaces, unknown | {name: one for name, one in wanted.items() if one == present.get(name)})
     with trio.move_on_after(scaled_timeout(_SCRIPT_TIMEOUT) + network.DHCP_TIMEOUT * len(wanted)):
-        await _run_script(live, [preparation, *network.changes(present, wanted)])
+        if preparation:  # On its own, so that the DHCP client does not inherit its capabilities.
+            await _run_script(live, [preparation], network.PREPARATION_CAPABILITIES)
+        await _run_script(live, list(network.changes(present, wanted)), network.CHANGE_CAPABILITIES)
         _save(live.paths.interfaces, wanted)
         return
     raise DriverError("Cannot configure the network: the container does not respond. Restart it")
@@ -259,8 +290,8 @@ def _plan(
         yield part.name, network.plan(part, nic, config, metrics[part.name])
 
 
-async def _run_script(live: ContainerHandle, commands: list[str]) -> None:
-    """Call functions of `network.sh` as the container's root user."""
+async def _run_script(live: ContainerHandle, commands: list[str], capabilities: int) -> None:
+    """Call functions of `network.sh` as the container's root user, with at least the mask of `capabilities`."""
     script = "\n".join(["exec 2>&1", f". {TOOLS}/network.sh", *commands])
     spec = ExecSpec(
         command=[f"{TOOLS}/busybox", "sh", "-c", script],
@@ -271,6 +302,7 @@ async def _run_script(live: ContainerHandle, commands: list[str]) -> None:
         directory="/",
         user=0,
         group=0,
+        added_capabilities=capabilities,
     )
     async with live.exec(spec) as command:
         if not (status := await command.wait()):

@@ -23,6 +23,7 @@ from lxdnode.drivers.linux.procfs import idmap_of, namespace_of, open_namespace
 from lxdnode.drivers.lxc import attach, console
 from lxdnode.drivers.lxc.containers import HALT_SIGNAL_FILE, STOP_SIGNAL_FILE, RunningContainer, Runtime
 from lxdnode.drivers.lxc.interception import supervisor as interception
+from lxdnode.drivers.oci.config import is_application
 from lxdnode.drivers.oci.process import DEFAULT_PATH, image_environment
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice
 from lxdnode.node.instances.driver.handle import DevlxdHandler, InstanceHandle, InstancePaths, ProbeAddresses
@@ -118,6 +119,8 @@ class ContainerHandle(InstanceHandle):
 
     async def environment(self, config: Mapping[str, str], requested: Mapping[str, str]) -> dict[str, str]:
         variables = image_environment(config) | environment(config) | dict(requested)
+        if is_application(config) and (host_name := self.main_process().host_name):
+            variables.setdefault("HOSTNAME", host_name)
         if "PATH" in variables:
             return variables
         has_snaps = await run_blocking(self.id, os.path.lexists, f"/proc/{self.running.pid}/root/snap")
@@ -140,6 +143,7 @@ class ContainerHandle(InstanceHandle):
             working_directory=spec.directory,
             user=spec.user,
             group=spec.group,
+            added_capabilities=spec.added_capabilities,
             has_interception=interception.pid_file(self.paths.devices).exists(),
         )
 

@@ -34,6 +34,10 @@ def test_arguments(entrypoint: list[str] | None, keys: dict[str, str], expected:
         ("/server", {}, False, False),
         ("/server", {"oci.init": "false"}, False, True),
         ("/init", {"oci.init": "true"}, False, True),
+        ("/usr/bin/init", {}, False, True),
+        ("/entry /bin/init", {}, False, True),
+        ("/sbin/openrc-init", {}, False, True),
+        ("/restic init", {}, False, False),
         ("/bin/systemd --system", {}, False, True),
         ("/entry /sbin/init", {}, False, True),
         ("/server --scripts /init --log systemd", {}, False, False),
@@ -44,6 +48,19 @@ def test_arguments(entrypoint: list[str] | None, keys: dict[str, str], expected:
 def test_which_application_is_pid_1(command: str, keys: dict[str, str], has_s6: bool, expected: bool) -> None:
     words = command.split()
     assert process.is_pid_1(image(Entrypoint=words) | keys, words[0], has_s6=has_s6) is expected
+
+
+@pytest.mark.parametrize(
+    ("keys", "names"),
+    [
+        ({}, ["web"]),
+        ({"oci.hostname": "mx.example.com"}, ["mx.example.com", "mx"]),
+        ({"oci.hostname": "mx", "oci.domainname": "example.com"}, ["mx.example.com", "mx"]),
+        ({"oci.domainname": "example.com"}, ["web.example.com", "web"]),
+    ],
+)
+def test_full_name_comes_first_among_the_own_names(keys: dict[str, str], names: list[str]) -> None:
+    assert process.own_names(keys, "web") == names
 
 
 def test_null_stands_for_an_absent_value() -> None:
