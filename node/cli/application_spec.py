@@ -51,12 +51,19 @@ class Volume:
 
 @dataclass(frozen=True)
 class Tmpfs:
-    """A tmpfs at `path`. `size` is in bytes, or 0 for the default. `mode` is octal, such as `1777`."""
+    """A tmpfs at `path`. `size` is in bytes, or 0 for the default. `mode` is octal, such as `1777`.
+
+    Attributes:
+        flags: Any of `noexec` and `nosuid`.
+    """
 
     path: str
     size: int = 0
     mode: str = ""
     read_only: bool = False
+    uid: str = ""
+    gid: str = ""
+    flags: tuple[str, ...] = ()
 
 
 def devices(ports: Iterable[Port] = (), mounts: Iterable[Volume | Tmpfs] = ()) -> Devices:
@@ -115,6 +122,7 @@ def _disk(mount: Volume | Tmpfs) -> tuple[str, dict[str, str]]:
     device = {"type": "disk", "path": path, "readonly": "true" if mount.read_only else ""}
     if isinstance(mount, Tmpfs):
         device |= {"source": "tmpfs:", "size": str(mount.size or ""), "initial.mode": mount.mode}
+        device |= {"initial.uid": mount.uid, "initial.gid": mount.gid, "raw.mount.options": ",".join(mount.flags)}
     else:
         # The prefix keeps a volume named like a type of volumes, such as `image`, apart from that type.
         source = f"custom/{mount.name}/{mount.subpath}" if mount.subpath else mount.name

@@ -108,9 +108,7 @@ class Mounts:
         if entry["type"] == "bind":
             return self._bind(name, str(PurePosixPath(entry["source"])), target, read_only)
         if entry["type"] == "tmpfs":
-            options = entry.get("tmpfs") or {}
-            mode = f"{options['mode']:o}" if options.get("mode") else ""
-            return Tmpfs(target, settings.size(options.get("size", 0)), mode, read_only)
+            return settings.tmpfs_mount(target, entry.get("tmpfs") or {}, read_only)
         if entry["type"] != "volume":
             raise ValueError(f'the type "{entry["type"]}" is not supported. Use volume, bind or tmpfs')
         volume = self._named(entry["source"]) if entry.get("source") else self._anonymous(name, target).name
@@ -142,7 +140,10 @@ class Mounts:
             options = definition.get("driver_opts") or {}
             settings.only(options, "size")
             if definition.get("driver", "local") != "local":
-                raise ValueError(f'the driver "{definition["driver"]}" is not supported. Remove it')
+                raise ValueError(
+                    f'the driver "{definition["driver"]}" is not supported. Remove it, '
+                    "or use an external volume in a pool with such a driver"
+                )
             if not definition.get("external"):
                 self._add_volume(name, {"size": str(settings.size(options["size"]))} if options else {})
             elif name not in self._site.volumes:
@@ -195,12 +196,18 @@ class Mounts:
         kind = self._files.kind(source)
         is_local = _is_below(source, self._options.directory)
         if PurePosixPath(source).name in ("docker.sock", "podman.sock"):
-            raise ValueError(f"the Docker socket {source} is not supported, because there is no Docker. Remove it")
+            raise ValueError(
+                f"the Docker socket {source} is not supported, because there is no Docker. "
+                "Configure the service with files instead, such as the file provider of Traefik"
+            )
         real = self._resolve(source)
         is_copied = kind == "file" and read_only  # Such as /etc/resolv.conf, which may be a symlink into /run.
         is_of_kernel = _is_of_kernel(source) or (_is_of_kernel(real) and not is_copied)
         if kind == "other" or (is_of_kernel and not is_local):
-            raise ValueError(f"{source} is a socket, a device or a part of the host's system. Remove it")
+            raise ValueError(
+                f"{source} is a socket, a device or a part of the host's system. "
+                'Remove it, and add a disk or a device with "lxc config device add" afterwards'
+            )
         writable = [
             str(PurePosixPath(entry["source"]))
             for entries in self._entries.values()

@@ -6,6 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from lxdnode.drivers.oci.runtime_files import TOOLS
+from lxdnode.node.cli import application_spec
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.compose import plan
 from lxdnode.node.cli.compose.model import (
@@ -111,6 +112,9 @@ def as_one_off(stack: Stack, service: Service, instance: str) -> Service:
         for name, device in service.devices.items()
         if device["type"] != "proxy" and device.get("source") not in anonymous
     }
+    if "oci.readonly" in service.config:  # It could not write to the paths of those volumes.
+        paths = [device["path"] for device in service.devices.values() if device.get("source") in anonymous]
+        devices |= application_spec.devices(mounts=map(application_spec.Tmpfs, paths))
     config = {key: value for key, value in service.config.items() if not key.startswith(_NOT_IN_ONE_OFF)}
     return replace(
         service,

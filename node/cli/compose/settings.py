@@ -10,39 +10,28 @@ import shlex
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+from lxdnode.drivers.oci import process
 from lxdnode.node.cli import application_spec
 from lxdnode.node.cli.application_spec import Port, Tmpfs
+from lxdnode.node.cli.compose import privileges
+from lxdnode.node.cli.compose.alternatives import alternative
 from lxdnode.node.cli.compose.model import GRACE, Json
 
 Keys = dict[str, str]
 
 _SECONDS = {"h": 3600, "m": 60, "s": 1, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, "ns": 1e-9}
-_HOST_CAPABILITIES = {
-    "ALL",
-    "SYS_MODULE",
-    "SYS_TIME",
-    "SYS_RAWIO",
-    "SYS_PACCT",
-    "SYSLOG",
-    "MAC_ADMIN",
-    "BPF",
-    "PERFMON",
-}
-"""Root in a container has all capabilities, but these have no effect in a user namespace."""
 _RESTARTS = {"no": "false", "always": "true", "unless-stopped": "true", "on-failure": "on-failure"}
-_REMEDIES = {
-    "build": "Build and push the image, and name it in image",
-    "network_mode": "Use networks, and publish ports",
-    "volumes_from": "Mount a named volume in both services",
-    "devices": 'Remove it, and add the device with "lxc config device add" afterwards',
-}
+_RESTART_CONDITIONS = {"any": "always", "none": "no", "on-failure": "on-failure"}
+_TMPFS_SWITCHES = {"rw": "ro", "exec": "noexec", "suid": "nosuid"}
+"""The options of a tmpfs that cancel an earlier one."""
 
 
 def only(given: Mapping[str, Any], *known: str) -> None:
     """Raise ValueError naming the keys of a mapping that are not `known`, other than extensions and empty ones."""
     unknown = [key for key, value in given.items() if key not in known and not key.startswith("x-") and value]
     if unknown:
-        raise ValueError(f"not supported: {', '.join(unknown)}. Remove that")
+        remedy = alternative(unknown, f"Use only: {', '.join(known)}")
+        raise ValueError(f"not supported: {', '.join(unknown)}. {remedy}")
 
 
 def seconds(duration: object) -> int:
@@ -96,11 +85,32 @@ def mount(entry: Json | str) -> Json:
 
 
 def tmpfs(entry: str) -> Tmpfs:
-    """Return an entry of `tmpfs`, such as `/run:size=1m,mode=755`."""
+    """Return an entry of `tmpfs`, such as `/run:size=1m,mode=755`. As in Docker, it is noexec and nosuid by default."""
     path, _, text = entry.partition(":")
-    options = {name: value or "true" for name, _, value in (one.partition("=") for one in text.split(",") if one)}
-    only(options, "size", "mode", "ro", "rw", "exec")
-    return Tmpfs(path, size(options.get("size", 0)), options.get("mode", ""), "ro" in options)
+    options = {"noexec": "true", "nosuid": "true"}
+    for name, _, value in (one.partition("=") for one in text.split(",") if one):
+        options.pop(_TMPFS_SWITCHES.get(name, ""), None)
+        options[name] = value or "true"
+    only(options, "size", "mode", "uid", "gid", "nodev", *_TMPFS_SWITCHES, *_TMPFS_SWITCHES.values())
+    for name, pattern in (("mode", "0?[0-7]{1,4}"), ("uid", "[0-9]+"), ("gid", "[0-9]+")):
+        if not re.fullmatch(pattern, options.get(name, "0")):
+            raise ValueError(f'invalid {name} "{options[name]}". Write it like mode=1777,uid=1000,gid=1000')
+    return Tmpfs(
+        path,
+        size(options.get("size", 0)),
+        options.get("mode", ""),
+        "ro" in options,
+        options.get("uid", ""),
+        options.get("gid", ""),
+        tuple(flag for flag in ("noexec", "nosuid") if flag in options),
+    )
+
+
+def tmpfs_mount(path: str, options: Json, read_only: bool) -> Tmpfs:
+    """Return an entry of `volumes` with the type `tmpfs`, given its own `options`."""
+    only(options, "size", "mode")
+    mode = f"{options['mode']:o}" if options.get("mode") else ""
+    return Tmpfs(path, size(options.get("size", 0)), mode, read_only, flags=("noexec", "nosuid"))
 
 
 def command(service: Json) -> Keys:
@@ -118,6 +128,23 @@ def command(service: Json) -> Keys:
 
 def _user(text: object) -> Keys:
     return {key: name for key, name in zip(("oci.uid", "oci.gid"), str(text).split(":"), strict=False) if name}
+
+
+def restart_policy(service: Json) -> str:
+    """Return a service's policy as a value of `restart`, or "". As in Docker, `deploy.restart_policy` comes first."""
+    policy = (service.get("deploy") or {}).get("restart_policy")
+    if not policy:
+        return str(service.get("restart") or "")
+    only(policy, "condition", "max_attempts", "delay", "window")
+    condition = policy.get("condition") or "any"
+    name = str(_RESTART_CONDITIONS.get(condition, condition))
+    if name not in _RESTARTS:
+        raise ValueError(f'unknown condition "{condition}". Use one of: {", ".join(_RESTART_CONDITIONS)}')
+    if not policy.get("max_attempts") or name == "no":
+        return name
+    if name != "on-failure":
+        raise ValueError('max_attempts limits only the restarts after failures. Set "condition: on-failure"')
+    return f"{name}:{policy['max_attempts']}"
 
 
 def restart(policy: str, *, is_job: bool) -> Keys:
@@ -168,9 +195,9 @@ def _processes(limit: object) -> Keys:
 
 
 def _deploy(deploy: Json) -> Keys:
-    only(deploy, "resources", "replicas", "mode")
+    only(deploy, "resources", "replicas", "mode", "restart_policy")
     if deploy.get("replicas", 1) != 1 or deploy.get("mode", "replicated") != "replicated":
-        raise ValueError("a service has one instance. Remove replicas and mode")
+        raise ValueError("a service has one instance. Remove replicas and mode, and add a service for each copy")
     resources = deploy.get("resources") or {}
     only(resources, "limits")
     limits = resources.get("limits") or {}
@@ -187,19 +214,28 @@ def _ulimits(limits: Json) -> Keys:
     return keys
 
 
-def _capabilities(added: list[str]) -> Keys:
-    names = _HOST_CAPABILITIES & {name.upper().removeprefix("CAP_") for name in added}
-    only(dict.fromkeys(sorted(names), True))
-    return {}
-
-
-def _one_of(*allowed: object) -> Callable[[Any], Keys]:
+def _one_of(*allowed: object, remedy: str) -> Callable[[Any], Keys]:
     def check(value: object) -> Keys:
         if value not in allowed:
-            raise ValueError(f'"{value}" is not supported. Remove it')
+            raise ValueError(f'"{value}" is not supported. {remedy}')
         return {}
 
     return check
+
+
+def _checked(key: str, check: Callable[[str], None]) -> Callable[[Any], Keys]:
+    """Return the translation of a value that becomes `key`. The daemon would refuse a wrong one only halfway."""
+
+    def translation(value: object) -> Keys:
+        check(str(value))
+        return {key: str(value)}
+
+    return translation
+
+
+def _logging(logging: Json) -> Keys:
+    check = _one_of("json-file", "local", remedy='Remove the driver, and read the log with "lxd-node compose logs"')
+    return check(logging.get("driver", "local"))
 
 
 def _prefixed(prefix: str) -> Callable[[Json], Keys]:
@@ -207,28 +243,33 @@ def _prefixed(prefix: str) -> Callable[[Json], Keys]:
 
 
 _TRANSLATIONS: dict[str, Callable[[Any], Keys]] = {
-    "cap_add": _capabilities,
+    "cap_add": privileges.check_added,
     "cpus": _cpus,
     "cpuset": lambda cpus: {"limits.cpu": f"{cpus}-{cpus}" if str(cpus).isdigit() else cpus},
     "deploy": _deploy,
     "dns": lambda servers: {"oci.dns.nameservers": ",".join(listed(servers))},
     "dns_search": lambda domains: {"oci.dns.search": ",".join(listed(domains))},
+    "domainname": _checked("oci.domainname", process.check_host_name),
     "environment": lambda values: application_spec.config(_prefixed("")(values)),
     "healthcheck": _healthcheck,
+    "hostname": _checked("oci.hostname", process.check_host_name),
     "init": lambda _true: {"oci.init": "true"},
     "labels": _prefixed("user.label."),
-    "logging": lambda logging: _one_of("json-file", "local")(logging.get("driver", "local")),
+    "logging": _logging,
     "mem_limit": _memory,
     "pids_limit": _processes,
-    "pull_policy": _one_of("always", "missing", "if_not_present"),
-    "scale": _one_of(1),
+    "pull_policy": _one_of("always", "missing", "if_not_present", remedy="Use missing or always"),
+    "read_only": lambda _true: {"oci.readonly": "true"},
+    "scale": _one_of(1, remedy="A service has one instance, so add a service for each copy"),
+    "security_opt": privileges.security_options,
     "stop_grace_period": lambda duration: {GRACE: str(seconds(duration))},
+    "stop_signal": _checked("oci.stop_signal", process.check_signal),
     "sysctls": _prefixed("linux.sysctl."),
     "ulimits": _ulimits,
     "user": _user,
     "working_dir": lambda path: {"oci.cwd": path},
 }
-_ELSEWHERE = """command configs container_name depends_on entrypoint extra_hosts hostname image links networks ports
+_ELSEWHERE = """cap_drop command configs container_name depends_on entrypoint extra_hosts image links networks ports
 profiles restart secrets tmpfs volumes""".split()
 _SATISFIED = ("expose", "shm_size", "stdin_open", "tty")
 """A network reaches all ports, /dev/shm has no size of its own, and the console is a terminal."""
@@ -240,6 +281,8 @@ def simple_settings(service: Json) -> Iterator[str]:
     """Yield the names of a service's settings that `translate` is responsible for, including unknown ones."""
     for name, value in service.items():
         is_set = bool(value) or (name in ("scale", "user") and value == 0)
+        if name == "build" and service.get("image"):
+            continue
         if is_set and name not in (*_ELSEWHERE, *_SATISFIED) and not name.startswith("x-"):
             yield name
 
@@ -247,11 +290,14 @@ def simple_settings(service: Json) -> Iterator[str]:
 def without_effect(service: Json) -> list[str]:
     """Return the settings of a service that are too common to refuse, although nothing corresponds to them."""
     parts = (("logging", "options"), ("healthcheck", "start_interval"))
-    return [f"{name}.{part}" for name, part in parts if (service.get(name) or {}).get(part)]
+    found = [f"{name}.{part}" for name, part in parts if (service.get(name) or {}).get(part)]
+    policy = (service.get("deploy") or {}).get("restart_policy") or {}
+    return found + [f"deploy.restart_policy.{part}" for part in ("delay", "window") if policy.get(part)]
 
 
 def translate(name: str, value: Any) -> Keys:
     """Return the keys for a setting that depends on nothing else."""
     if name not in _TRANSLATIONS:
-        raise ValueError(f"not supported. {_REMEDIES.get(name, 'Remove it')}")
+        remedy = alternative([name], 'Remove it, and look for an instance key to add with "lxc config set" afterwards')
+        raise ValueError(f"not supported. {remedy}")
     return _TRANSLATIONS[name](value)

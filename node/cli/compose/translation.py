@@ -11,10 +11,11 @@ from ipaddress import ip_address
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.network import dns_aliases
+from lxdnode.drivers.oci import process
 from lxdnode.drivers.oci.reference import Reference
 from lxdnode.node.cli import application_spec
 from lxdnode.node.cli.application_spec import Devices, Port
-from lxdnode.node.cli.compose import settings
+from lxdnode.node.cli.compose import privileges, settings
 from lxdnode.node.cli.compose.findings import Findings
 from lxdnode.node.cli.compose.local_files import LocalFiles
 from lxdnode.node.cli.compose.model import (
@@ -130,7 +131,7 @@ class _Translation:
         instance = self._owner.instance_name(name)
         is_job = is_awaited_job(name, map(_dependencies, self._services.values()))
         with self._at(name, "image"):
-            if not service.get("build"):
+            if service.get("image") or not service.get("build"):
                 self._images[name] = str(Reference.parse(service.get("image") or ""))
         after = _dependencies(service)
         for other in sorted(after.keys() - self._services):
@@ -143,7 +144,7 @@ class _Translation:
             config[DEPENDS_ON] = json.dumps(after, sort_keys=True)
         if any(map(self._is_forwarded, self._ports[name])):
             config[ADDRESS] = self._options.address
-        mounts, host_disks = self._mounts.of_service(name, self._images.get(name, ""), self._hosts(name))
+        mounts, host_disks = self._mounts.of_service(name, self._images.get(name, ""), self._hosts(name, config))
         devices = self._nics(name) | host_disks
         with self._at(name):
             devices |= application_spec.devices(self._publish(name), mounts)
@@ -163,18 +164,21 @@ class _Translation:
 
     def _config(self, name: str, is_job: bool) -> dict[str, str]:
         service = self._services[name]
-        instance = self._owner.instance_name(name)
         config = dict(settings.DEFAULTS)
         for setting in settings.simple_settings(service):
             with self._at(name, setting):
                 config |= settings.translate(setting, service[setting])
         with self._at(name, "command"):
             config |= settings.command(service)
-        with self._at(name, "restart"):
-            config |= settings.restart(service.get("restart") or "", is_job=is_job)
+        if service.get("cap_drop"):
+            with self._at(name, "cap_drop"):
+                config |= privileges.capabilities(service["cap_drop"], service.get("cap_add") or ())
+        has_policy = (service.get("deploy") or {}).get("restart_policy")
+        with self._at(name, "deploy.restart_policy" if has_policy else "restart"):
+            config |= settings.restart(settings.restart_policy(service), is_job=is_job)
         self._notes += [f"{name}: {setting} has no effect" for setting in settings.without_effect(service)]
-        if service.get("hostname"):
-            self._notes.append(f'{name}: "{service["hostname"]}" resolves to it, but its own host name is {instance}')
+        if service.get("build") and service.get("image"):
+            self._notes.append(f"{name}: build has no effect. The image {service['image']} comes from its registry")
         if GRACE in config and not self._site.blocks("containers.lowlevel"):
             config["boot.host_shutdown_timeout"] = config[GRACE]
         elif GRACE in config:
@@ -188,7 +192,9 @@ class _Translation:
         if not self._has_networks:
             config["oci.dns.search"] = ",".join(filter(None, (self._owner.domain, config.get("oci.dns.search"))))
             if service.get("dns"):
-                self._problems.append(f"{name}.dns: it would not find the other services. Remove it")
+                self._problems.append(
+                    f"{name}.dns: it would not find the other services. Remove it, or use extra_hosts"
+                )
         if "limits.cpu" in self._site.project and "limits.cpu.allowance" in config:
             milliseconds = int(config["limits.cpu.allowance"].partition("ms")[0])
             config.setdefault("limits.cpu", str((milliseconds + 99) // 100))  # The project counts whole CPUs.
@@ -255,7 +261,10 @@ class _Translation:
         with self._at("networks", key):
             settings.only(definition, "name", "external", "driver", "internal", "enable_ipv6", "attachable", "labels")
             if definition.get("driver", "bridge") not in ("bridge", "overlay"):
-                raise ValueError(f'the driver "{definition["driver"]}" is not supported. Remove it')
+                raise ValueError(
+                    f'the driver "{definition["driver"]}" is not supported. Use bridge, '
+                    "and --address for an address in your LAN"
+                )
             if definition.get("external"):
                 name = definition.get("name") or key
                 if name not in self._site.networks:
@@ -321,7 +330,7 @@ class _Translation:
     def _addresses(self, name: str, key: str) -> list[str]:
         return self._site.addresses.get((self._network(key), self._owner.instance_name(name)), [])
 
-    def _hosts(self, name: str) -> str:
+    def _hosts(self, name: str, config: dict[str, str]) -> str:
         """Return the text of a service's /etc/hosts, or "" if DNS and the generated file are enough.
 
         A resolver believes the first server that denies a name, so it does not find the names of a second network.
@@ -347,10 +356,18 @@ class _Translation:
         if not pairs and not needs_peers:
             return ""
         lines = ["127.0.0.1 localhost", "::1 localhost"]
+        if config.keys() & {"oci.hostname", "oci.domainname"}:  # First, because `hostname -f` takes the first match.
+            own_names = " ".join(process.own_names(config, self._owner.instance_name(name)))
+            networks = sorted(memberships) if self._has_networks else []
+            own = [address for key in networks for address in self._addresses(name, key)]
+            lines += [f"{address} {own_names}" for address in own or ["127.0.1.1"]]
         for host, address in pairs:
             with self._at(name, "extra_hosts"):
                 if address == "host-gateway":
-                    raise ValueError("host-gateway is not supported, because an overlay cannot reach its hosts")
+                    raise ValueError(
+                        "host-gateway is not supported, because an overlay cannot reach its hosts. "
+                        "Run that program as a service too, and use its name"
+                    )
                 lines.append(f"{ip_address(address.strip('[]'))} {host}")
         for peer, key in peers if needs_peers else ():
             names = " ".join([self._owner.instance_name(peer), *self._aliases(peer, key)])

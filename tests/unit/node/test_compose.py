@@ -106,7 +106,25 @@ def disks(stack: Stack, service: int = 0) -> dict[str, dict[str, str]]:
         ({"healthcheck": {"test": ["CMD", "a"], "timeout": "1ms"}}, {"healthcheck.timeout": "1"}),
         ({"healthcheck": {"test": ["NONE"]}}, {"healthcheck": "false"}),
         ({"labels": {"compose.stack": "x"}}, {"user.label.compose.stack": "x", "user.compose.stack": "shop"}),
-        ({"privileged": False, "x-mine": 1, "cap_add": ["CHOWN"]}, {}),
+        ({"privileged": False, "x-mine": 1, "cap_add": ["CHOWN"]}, {"oci.capabilities": None}),
+        ({"cap_drop": ["all"]}, {"oci.capabilities": "none"}),
+        ({"cap_drop": ["ALL"], "cap_add": ["setgid", "CAP_CHOWN"]}, {"oci.capabilities": "CHOWN,SETGID"}),
+        (
+            {"cap_drop": "NET_RAW SETUID SETGID SETFCAP SETPCAP cap_mknod KILL".split(), "cap_add": ["KILL"]},
+            {"oci.capabilities": "AUDIT_WRITE,CHOWN,DAC_OVERRIDE,FOWNER,FSETID,KILL,NET_BIND_SERVICE,SYS_CHROOT"},
+        ),
+        ({"security_opt": ["no-new-privileges"]}, {"oci.no_new_privileges": "true"}),
+        ({"security_opt": ["no-new-privileges:true", "label:disable"]}, {"oci.no_new_privileges": "true"}),
+        ({"security_opt": ["no-new-privileges=true"]}, {"oci.no_new_privileges": "true"}),
+        ({"security_opt": ["no-new-privileges=false"]}, {"oci.no_new_privileges": "false"}),
+        ({"read_only": True, "stop_signal": "SIGINT"}, {"oci.readonly": "true", "oci.stop_signal": "SIGINT"}),
+        ({"hostname": "mx", "domainname": "a.org"}, {"oci.hostname": "mx", "oci.domainname": "a.org"}),
+        ({"deploy": {"restart_policy": {"condition": "any"}}}, {"boot.autorestart": "true"}),
+        ({"restart": "always", "deploy": {"restart_policy": {"condition": "none"}}}, {"boot.autorestart": "false"}),
+        (
+            {"deploy": {"restart_policy": {"condition": "on-failure", "max_attempts": 2}}},
+            {"boot.autorestart": "on-failure:2"},
+        ),
     ],
 )
 def test_settings_become_keys(service: Json, keys: dict[str, str | None]) -> None:
@@ -130,7 +148,17 @@ def test_ports_of_both_versions(entry: Any, port: Port) -> None:
 @pytest.mark.parametrize(
     ("service", "context", "message"),
     [
-        ({"build": {"context": "."}}, {}, "web.build: not supported"),
+        ({"build": {"context": "."}, "image": None}, {}, "web.build: not supported. Build and push"),
+        ({"cap_drop": ["FLY"]}, {}, 'web.cap_drop: Unknown capability "FLY"'),
+        ({"security_opt": ["seccomp:unconfined"]}, {}, "security.syscalls.deny"),
+        ({"security_opt": ["no-new-privileges:maybe"]}, {}, "Write no-new-privileges:true"),
+        ({"stop_signal": "SIGNONE"}, {}, "web.stop_signal: Unknown signal"),
+        ({"hostname": "a b"}, {}, "web.hostname"),
+        ({"tmpfs": "/a:dev"}, {}, "not supported: dev. Use only: size"),
+        ({"tmpfs": "/a:uid=bob"}, {}, 'invalid uid "bob"'),
+        ({"deploy": {"restart_policy": {"max_attempts": 2}}}, {}, "restart_policy: .* on-failure"),
+        ({"pid": "host"}, {}, "web.pid: not supported. Run both programs in one service"),
+        ({}, {"top": {"networks": {"default": {"ipam": {"config": [{}]}}}}}, "ipam. .*external network"),
         ({"cap_add": ["SYS_MODULE"]}, {}, "SYS_MODULE"),
         ({"deploy": {"replicas": 2}}, {}, "one instance"),
         ({"scale": 0}, {}, "web.scale"),
@@ -167,6 +195,35 @@ def test_settings_without_effect_are_named() -> None:
         "web: healthcheck.start_interval has no effect",
         "volumes.v: labels have no effect",
     )
+
+
+def test_image_is_used_instead_of_a_build() -> None:
+    stack = stack_of({"web": {"build": {"context": "."}, "deploy": {"restart_policy": {"delay": "5s"}}}})
+    assert stack.services[0].image == "docker.io/library/app:latest"
+    assert stack.notes == (
+        "web: deploy.restart_policy.delay has no effect",
+        "web: build has no effect. The image app comes from its registry",
+    )
+
+
+@pytest.mark.parametrize(
+    ("service", "keys"),
+    [
+        ({"tmpfs": "/t"}, {"raw.mount.options": "noexec,nosuid"}),
+        ({"tmpfs": ["/t:exec,suid,ro"]}, {"readonly": "true"}),
+        ({"tmpfs": ["/t:ro,rw,noexec,exec,nodev,size=1k"]}, {"raw.mount.options": "nosuid", "size": "1024"}),
+        (
+            {"tmpfs": ["/t:suid,uid=0,gid=9,mode=750"]},
+            {"raw.mount.options": "noexec", "initial.uid": "0", "initial.gid": "9", "initial.mode": "750"},
+        ),
+        (
+            {"volumes": [{"type": "tmpfs", "target": "/t", "tmpfs": {"mode": 0o700}}]},
+            {"raw.mount.options": "noexec,nosuid", "initial.mode": "700"},
+        ),
+    ],
+)
+def test_options_of_a_tmpfs(service: Json, keys: dict[str, str]) -> None:
+    assert disks(stack_of({"web": service})) == {"/t": {"type": "disk", "source": "tmpfs:", "path": "/t"} | keys}
 
 
 def test_all_problems_are_named_at_once() -> None:
