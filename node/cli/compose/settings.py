@@ -209,7 +209,8 @@ def _deploy(deploy: Json) -> Keys:
 def _ulimits(limits: Json) -> Keys:
     keys = {}
     for name, limit in limits.items():
-        pair = (limit["soft"], limit["hard"]) if isinstance(limit, dict) else (limit, limit)
+        # Version 2 leaves out a limit of 0.
+        pair = (limit.get("soft", 0), limit.get("hard", 0)) if isinstance(limit, dict) else (limit, limit)
         keys[f"limits.kernel.{name}"] = ":".join("unlimited" if int(one) == -1 else str(one) for one in pair)
     return keys
 

@@ -101,6 +101,7 @@ def disks(stack: Stack, service: int = 0) -> dict[str, dict[str, str]]:
         ({"deploy": {"resources": {"limits": {"memory": "1M"}}}}, {"limits.memory": "1048576"}),
         ({"cpuset": "1", "pids_limit": -1}, {"limits.cpu": "1-1", "limits.processes": None}),
         ({"ulimits": {"nofile": {"soft": 1, "hard": -1}}}, {"limits.kernel.nofile": "1:unlimited"}),
+        ({"ulimits": {"core": {}}}, {"limits.kernel.core": "0:0"}),
         ({"stop_grace_period": "1m30s"}, {"boot.host_shutdown_timeout": "90"}),
         ({"healthcheck": {"test": "a || b"}}, {"healthcheck.command": "/bin/sh -c 'a || b'"}),
         ({"healthcheck": {"test": ["CMD", "a"], "timeout": "1ms"}}, {"healthcheck.timeout": "1"}),
