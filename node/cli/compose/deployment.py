@@ -16,6 +16,7 @@ from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.compose import executor, local_files, plan, selection
 from lxdnode.node.cli.compose.model import INACTIVE, RESUME, SERVICE, Options, Refused, Resumption, Site, Stack
 from lxdnode.node.cli.compose.plan import Step
+from lxdnode.node.cli.compose.services import stop_services
 from lxdnode.node.cli.compose.target import Target, with_target
 from lxdnode.node.cli.compose.translation import translate
 from lxdnode.node.cli.output import confirm, escape_unprintable, object_format_option, show_object, yes_option
@@ -181,12 +182,20 @@ def _show_plan(steps: Sequence[Step | str]) -> None:
 @click.command()
 @click.option("-v", "--volumes", is_flag=True, help="Also delete the stack's volumes, with all of their data.")
 @yes_option
+@click.argument("named", metavar="[SERVICES]...", nargs=-1)
 @with_target
-def down(target: Target, volumes: bool, yes: bool) -> None:
+def down(target: Target, volumes: bool, yes: bool, named: tuple[str, ...]) -> None:
     """Stop and delete the stack's instances, networks and external address.
 
     Its volumes are kept. The next "up" gives the stack the same protection and the same address again.
+    With SERVICES, it only stops those services.
     """
+    if named and volumes:
+        raise click.UsageError('--volumes is for the whole stack. Delete one volume with "lxc storage volume delete"')
+    if named:  # Manuals use this before an upgrade. The instances have the stack's protection and its address.
+        stop_services(target, named)
+        _note('the instance of a single service is kept. "up" starts it again, with any new image and settings')
+        return
     owner = target.project.owner
     site = target.project.observe()
     steps = plan.down(owner, site, with_data=volumes, external=_external_volumes(target) if volumes else ())

@@ -82,6 +82,11 @@ def start(target: Target, services: tuple[str, ...]) -> None:
 @with_target
 def stop(target: Target, services: tuple[str, ...]) -> None:
     """Stop SERVICES, or all, each before those that it depends on. They keep their instances and their data."""
+    stop_services(target, services)
+
+
+def stop_services(target: Target, services: Sequence[str]) -> None:
+    """Stop the services with some names, or all if there are no names, and report that."""
     stack, site = _observe(target, services)
     stops = [service for service in stack.services if not services or service.name in services]
     _carry_out(target, stack, site, stops, ())

@@ -77,6 +77,8 @@ def test_commands_of_a_manual(cluster: Cluster, base: dict[str, Any], tmp_path: 
     [listed] = json.loads(api.command("compose", "ls", "--format=json").stdout)
     assert (listed["name"], listed["status"]) == ("wiki", "running (2)")
 
+    compose(api, path, "down", "web")
+    assert [name for name, status in statuses(api, path).items() if status == "Running"] == ["wiki-db"]
     compose(api, path, "stop")
     assert "Running" not in statuses(api, path).values()
     assert "is not running" in compose(api, path, "exec", "web", "true", succeeds=False)
