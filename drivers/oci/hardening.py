@@ -8,7 +8,6 @@ from collections.abc import Iterable, Mapping
 
 from lxdnode.drivers.config import is_true, split_list
 from lxdnode.drivers.errors import InvalidSetting
-from lxdnode.drivers.oci.config import is_application
 
 CAPABILITIES = """
     CHOWN DAC_OVERRIDE DAC_READ_SEARCH FOWNER FSETID KILL SETGID SETUID SETPCAP LINUX_IMMUTABLE NET_BIND_SERVICE
@@ -62,5 +61,5 @@ def sysctls(config: Mapping[str, str]) -> dict[str, str]:
 
 
 def is_read_only(config: Mapping[str, str]) -> bool:
-    """Return whether an instance is an application with `oci.readonly`."""
-    return is_application(config) and is_true(config.get("oci.readonly"))
+    """Return whether an application has `oci.readonly`."""
+    return is_true(config.get("oci.readonly"))

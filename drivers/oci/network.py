@@ -15,7 +15,7 @@ from lxdnode.drivers.linux.idmap import IdMap
 from lxdnode.drivers.network.allocation import NONE, DhcpServer
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import NETWORK, is_set
-from lxdnode.drivers.oci import hardening, process
+from lxdnode.drivers.oci import hardening, invocation
 
 DHCP_TIMEOUT = 20
 """Seconds for which a NIC asks for its first lease."""
@@ -137,7 +137,7 @@ def preparation(config: Mapping[str, str], instance: str, files: Iterable[str]) 
         ["domain", domain],
         ["search", *split_list(config.get("oci.dns.search", "")), domain],  # This line overrides `domain`.
     )
-    names = " ".join(process.own_names(config, instance))
+    names = " ".join(invocation.own_names(config, instance))
     access = "ro" if hardening.is_read_only(config) else "rw"
     return shlex.join(["prepare", instance, names, "\n".join(map(" ".join, lines)), access, *files])
 

@@ -4,50 +4,26 @@ Functions take the instance's expanded configuration, and raise InvalidSetting. 
 """
 
 import os
-import re
 import shlex
 import stat
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import PurePosixPath
 
 from lxdnode.drivers.config import is_false
 from lxdnode.drivers.errors import InvalidSetting
 from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.linux.process import signal_number
+from lxdnode.drivers.oci import invocation
 from lxdnode.drivers.oci.config import ImageConfig, application_of
+from lxdnode.drivers.oci.invocation import DEFAULT_PATH, MAX_DATABASE_SIZE, User, checked_value
 
-DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-_SYSTEM_INITS = tuple(
-    f"{parent}/{name}"
-    for parent in (*DEFAULT_PATH.split(":"), "/lib/systemd", "/usr/lib/systemd")
-    for name in ("init", "openrc-init", "runit-init", "systemd")
-)
-"""These work only as PID 1. They count as arguments too, because a script may end with `exec "$@"`.
-
-Distributions merge `bin` and `sbin` in different ways, so every directory of programs counts.
-"""
-_INITS = (*_SYSTEM_INITS, "/init", "/s6-init")
 _S6_OVERLAY = "/package/admin/s6-overlay"
 """An image that has this directory needs PID 1 too: its entry point may be a script that ends with `exec /init`."""
-MAX_DATABASE_SIZE = 1 << 20
-"""Bytes of /etc/passwd and /etc/group that are read."""
 _MAX_COMMAND_LENGTH = 16384
 _MAX_PATH_LENGTH = 4095
 _MAX_SEARCHED_DIRECTORIES = 1024
 _MAX_SYMLINKS = 8
-_NUMBER = re.compile(r"[0-9]{1,10}")
-
-
-@dataclass(frozen=True)
-class User:
-    """The IDs of an application in its container, and its home directory."""
-
-    uid: int
-    gid: int
-    groups: list[int]
-    home: str
 
 
 def check_command(value: str) -> None:
@@ -66,23 +42,10 @@ def check_variable_names(value: str) -> None:
         raise ValueError('A variable needs a name without "="')
 
 
-def check_account(value: str) -> None:
-    """Raise ValueError unless a value is the ID or the name of a user or a group."""
-    is_id = _NUMBER.fullmatch(value) and int(value) < 1 << 32
-    if value and not is_id and not re.fullmatch(r"[A-Za-z_][\w.$-]{0,63}", value, re.ASCII):
-        raise ValueError("Use a number below 4294967296, or a name from the image's /etc/passwd or /etc/group")
-
-
 def check_directory(value: str) -> None:
     """Raise ValueError unless a value is an absolute path."""
     if value and (not value.startswith("/") or "\0" in value):
         raise ValueError("The directory must be an absolute path")
-
-
-def check_host_name(value: str) -> None:
-    """Raise ValueError unless the kernel and /etc/hosts can have a value as a host name or a domain name."""
-    if value and not re.fullmatch(r"\w[\w.-]{0,63}", value, re.ASCII):
-        raise ValueError("Use at most 64 letters, digits, dots, hyphens and underscores")
 
 
 def check_signal(value: str) -> None:
@@ -101,37 +64,21 @@ def image_environment(config: Mapping[str, str]) -> dict[str, str]:
     if image is None:
         return {}
     entries = (entry.partition("=") for entry in image.env or () if "\0" not in entry)
-    empty = _checked(config, "oci.empty_variables", check_variable_names)
+    empty = checked_value(config, "oci.empty_variables", check_variable_names)
     return {name: value for name, _, value in entries if name} | dict.fromkeys(shlex.split(empty), "")
 
 
 def arguments(config: Mapping[str, str]) -> list[str]:
-    """Return the entry point followed by the command. As in Docker, another entry point drops the image's command."""
+    """Return the entry point followed by the command, from the keys or else from the image."""
     image = _image(config)
-    entrypoint = _words(config, "oci.entrypoint")
-    command = _words(config, "oci.command")
-    if not entrypoint:
-        entrypoint = [] if image.entrypoint == ("",) else list(image.entrypoint or ())  # [""] clears a base image's.
-        command = command or list(image.cmd or ())
-    if not entrypoint and not command:
-        raise InvalidSetting("The image has no entry point or command. Set oci.entrypoint")
-    return entrypoint + command
-
-
-def _words(config: Mapping[str, str], key: str) -> list[str]:
-    try:
-        return shlex.split(config.get(key, ""))
-    except ValueError as error:
-        raise InvalidSetting(f"Invalid value for {key}: {error}") from None
+    return invocation.arguments(config, image.entrypoint or (), image.cmd or ())
 
 
 def is_pid_1(config: Mapping[str, str], program: str, *, has_s6: bool) -> bool:
     """Return whether the application replaces our init. `program` is the path of its first argument."""
     if is_false(config.get("oci.init")) or (has_s6 and not config.get("oci.entrypoint")):
         return True
-    if program in _INITS or PurePosixPath(program).name == "systemd":
-        return True
-    return any(argument in _SYSTEM_INITS for argument in arguments(config))
+    return invocation.is_init_system(program, arguments(config))
 
 
 def directory(config: Mapping[str, str]) -> str:
@@ -146,61 +93,16 @@ def volume_paths(config: Mapping[str, str]) -> list[str]:
 
 def stop_signal(config: Mapping[str, str]) -> int:
     """Return the number of the signal that asks the application to exit."""
-    given = _checked(config, "oci.stop_signal", check_signal) or _image(config).stop_signal or "SIGTERM"
+    given = checked_value(config, "oci.stop_signal", check_signal) or _image(config).stop_signal or "SIGTERM"
     if number := signal_number(given):
         return number
     raise InvalidSetting(f'The image has the unknown stop signal "{given}". Correct it in image.oci.config')
 
 
-def host_name(config: Mapping[str, str], instance: str) -> str:
-    """Return the host name of the application whose instance has the name `instance`."""
-    return _checked(config, "oci.hostname", check_host_name) or instance
-
-
-def own_names(config: Mapping[str, str], instance: str) -> list[str]:
-    """Return the names of an application's own address in /etc/hosts. The first is what `hostname -f` prints."""
-    name = host_name(config, instance)
-    domain = _checked(config, "oci.domainname", check_host_name)
-    return list(dict.fromkeys([f"{name}.{domain}" if domain else name, name, name.partition(".")[0]]))
-
-
-def _checked(config: Mapping[str, str], key: str, check: Callable[[str], None]) -> str:
-    """Return the value of a key after validating it again, because an import can bring any value."""
-    value = config.get(key, "")
-    try:
-        check(value)
-    except ValueError as error:
-        raise InvalidSetting(f"Invalid {key}: {error}") from None
-    return value
-
-
 def user(root: Root, config: Mapping[str, str]) -> User:
     """Look up the user and groups in the container."""
-    return find_user(config, _read_database(root, "/etc/passwd"), _read_database(root, "/etc/group"))
-
-
-def find_user(config: Mapping[str, str], passwd: str, group_file: str) -> User:
-    """Look up the user in the texts of /etc/passwd and /etc/group. As in Docker, an explicit group excludes others."""
-    name, _, group = (config.get("oci.uid") or _image(config).user or "").partition(":")
-    group = config.get("oci.gid") or group
-    accounts = [row for row in _rows(passwd, 6) if _NUMBER.fullmatch(row[3])]
-    groups = _rows(group_file, 4)
-    uid = _id(name or "0", accounts, "user", "oci.uid")
-    account = next((row for row in accounts if int(row[2]) == uid), None)
-    home = account[5] if account else "/"
-    if group or account is None:
-        gid = _id(group or "0", groups, "group", "oci.gid")
-        return User(uid, gid, [gid], home)
-    gid = int(account[3])
-    return User(uid, gid, sorted({gid, *(int(row[2]) for row in groups if account[0] in row[3].split(","))}), home)
-
-
-def _id(name: str, rows: list[list[str]], kind: str, key: str) -> int:
-    if _NUMBER.fullmatch(name):
-        return int(name)
-    if row := next((row for row in rows if row[0] == name), None):
-        return int(row[2])
-    raise InvalidSetting(f'The {kind} "{name}" does not exist in the image. Set {key}')
+    passwd = _read_database(root, "/etc/passwd")
+    return invocation.find_user(config, _image(config).user or "", passwd, _read_database(root, "/etc/group"))
 
 
 def _read_database(root: Root, path: str) -> str:
@@ -212,12 +114,6 @@ def _read_database(root: Root, path: str) -> str:
         return root.read(path, MAX_DATABASE_SIZE).decode(errors="replace")
     except FileNotFoundError:
         return ""
-
-
-def _rows(database: str, columns: int) -> list[list[str]]:
-    """Return the valid rows in the text of /etc/passwd or /etc/group."""
-    rows = (line.split(":") for line in database.splitlines())
-    return [row for row in rows if len(row) >= columns and _NUMBER.fullmatch(row[2])]
 
 
 def encode(root: Root, config: Mapping[str, str], account: User, variables: Mapping[str, str]) -> bytes:

@@ -14,10 +14,8 @@ from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.linux.files import Attributes, Root
 from lxdnode.drivers.linux.idmap import IdMap
 from lxdnode.drivers.oci import mount_paths
-from lxdnode.drivers.oci.process import User
+from lxdnode.drivers.oci.invocation import TOOLS, User
 
-TOOLS = "/dev/.lxd-node"
-"""Where the container sees `init`, its `command` file, `busybox` and `network.sh`."""
 GENERATED = ("hostname", "hosts", "resolv.conf")
 """The files of /etc that are covered with generated ones."""
 LOST_AND_FOUND = "lost+found"

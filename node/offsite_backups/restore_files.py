@@ -19,6 +19,7 @@ from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.linux import idmap_shift
 from lxdnode.drivers.linux.idmap import decode
 from lxdnode.drivers.oci import hardening
+from lxdnode.drivers.oci.config import is_application
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Driver, Kind, rootfs_of
 from lxdnode.drivers.storage.base import Volume as HostVolume
@@ -212,7 +213,8 @@ class FileRestores:
         device, relative = _disk_at(instance.devices, path)
         if not device:
             _check_has_files(instance.type)
-            if is_true(root_disk(instance.devices)[1].get("readonly")) or hardening.is_read_only(instance.config):
+            is_hardened = is_application(instance.config) and hardening.is_read_only(instance.config)
+            if is_hardened or is_true(root_disk(instance.devices)[1].get("readonly")):
                 raise _ReadOnly(f"{path} is on the root disk, which is read-only")
             location = location_of(view, member)
             change = RestoreChange("overwrite", "instance", instance.project, instance.name, "", location, path)

@@ -34,14 +34,8 @@ from lxdnode.drivers.linux.idmap import parse_raw
 from lxdnode.drivers.linux.limits import HUGE_PAGE_SIZES
 from lxdnode.drivers.network.keys import domain_name
 from lxdnode.drivers.oci.hardening import check_capabilities
-from lxdnode.drivers.oci.process import (
-    check_account,
-    check_command,
-    check_directory,
-    check_host_name,
-    check_signal,
-    check_variable_names,
-)
+from lxdnode.drivers.oci.invocation import check_account, check_host_name
+from lxdnode.drivers.oci.process import check_command, check_directory, check_signal, check_variable_names
 from lxdnode.drivers.storage.keys import check_expiry
 from lxdnode.drivers.storage.snapshot_keys import DEFAULT_PATTERN, check_backup_schedule, check_pattern, check_schedule
 from lxdnode.node.records import healthcheck_keys, ssh_keys

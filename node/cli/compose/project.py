@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import quote, urlencode
 
-from lxdnode.drivers.oci.process import MAX_DATABASE_SIZE
+from lxdnode.drivers.oci.invocation import MAX_DATABASE_SIZE
 from lxdnode.node.cli import protect
 from lxdnode.node.cli.client import ApiError, Client
 from lxdnode.node.cli.compose import plan

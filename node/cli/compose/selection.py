@@ -5,7 +5,7 @@ import shlex
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from lxdnode.drivers.oci.runtime_files import TOOLS
+from lxdnode.drivers.oci.invocation import TOOLS
 from lxdnode.node.cli import application_spec
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.compose import plan

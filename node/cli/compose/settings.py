@@ -10,7 +10,7 @@ import shlex
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from lxdnode.drivers.oci import process
+from lxdnode.drivers.oci.invocation import check_host_name
 from lxdnode.node.cli import application_spec
 from lxdnode.node.cli.application_spec import Port, Tmpfs
 from lxdnode.node.cli.compose import privileges
@@ -224,14 +224,9 @@ def _one_of(*allowed: object, remedy: str) -> Callable[[Any], Keys]:
     return check
 
 
-def _checked(key: str, check: Callable[[str], None]) -> Callable[[Any], Keys]:
-    """Return the translation of a value that becomes `key`. The daemon would refuse a wrong one only halfway."""
-
-    def translation(value: object) -> Keys:
-        check(str(value))
-        return {key: str(value)}
-
-    return translation
+def _host_name(key: str, name: str) -> Keys:
+    check_host_name(name)  # It may be written into /etc/hosts.
+    return {key: name}
 
 
 def _logging(logging: Json) -> Keys:
@@ -250,10 +245,10 @@ _TRANSLATIONS: dict[str, Callable[[Any], Keys]] = {
     "deploy": _deploy,
     "dns": lambda servers: {"oci.dns.nameservers": ",".join(listed(servers))},
     "dns_search": lambda domains: {"oci.dns.search": ",".join(listed(domains))},
-    "domainname": _checked("oci.domainname", process.check_host_name),
+    "domainname": lambda name: _host_name("oci.domainname", name),
     "environment": lambda values: application_spec.config(_prefixed("")(values)),
     "healthcheck": _healthcheck,
-    "hostname": _checked("oci.hostname", process.check_host_name),
+    "hostname": lambda name: _host_name("oci.hostname", name),
     "init": lambda _true: {"oci.init": "true"},
     "labels": _prefixed("user.label."),
     "logging": _logging,
@@ -264,7 +259,7 @@ _TRANSLATIONS: dict[str, Callable[[Any], Keys]] = {
     "scale": _one_of(1, remedy="A service has one instance, so add a service for each copy"),
     "security_opt": privileges.security_options,
     "stop_grace_period": lambda duration: {GRACE: str(seconds(duration))},
-    "stop_signal": _checked("oci.stop_signal", process.check_signal),
+    "stop_signal": lambda name: {"oci.stop_signal": str(name)},
     "sysctls": _prefixed("linux.sysctl."),
     "ulimits": _ulimits,
     "user": _user,

@@ -5,6 +5,7 @@ the command runs beside it. Rejected: the command as the main process, whose con
 output, and so corrupt a database dump.
 """
 
+import json
 import os
 import secrets
 import shlex
@@ -22,7 +23,7 @@ from typing import Any
 import click
 
 from lxdnode.drivers.errors import InvalidSetting
-from lxdnode.drivers.oci import process
+from lxdnode.drivers.oci import invocation
 from lxdnode.node.cli import remotes
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.compose import deployment, selection
@@ -120,9 +121,10 @@ def run(
             stack, site, steps = survey(site)
             Executor(project).up(stack, site, steps, survey)
             instance = project.get("instances", name)
-            config = _application_config(instance, original, entrypoint, _without_separator(command))
-            arguments = process.arguments(config)
-            if process.is_pid_1(config, arguments[0], has_s6=False):
+            config = _command_keys(original, entrypoint, _without_separator(command))
+            image = _image_defaults(instance)
+            arguments = invocation.arguments(config, image.get("Entrypoint") or (), image.get("Cmd") or ())
+            if invocation.is_init_system(arguments[0], arguments):
                 raise ApiError(f'{arguments[0]} works only as process 1. Use --entrypoint, or "lxd-node compose exec"')
             Executor(project).await_dependencies(stack, stack.services[-1])
             project.start(name)
@@ -136,12 +138,14 @@ def _without_separator(command: Sequence[str]) -> Sequence[str]:
     return command[1:] if command and command[0] == "--" else command
 
 
-def _application_config(
-    instance: Json, service: Service, entrypoint: str | None, command: Sequence[str]
-) -> dict[str, str]:
-    """Return the keys from which `process.arguments` computes the command of `run`."""
-    config = {key: value for key, value in instance["config"].items() if key.startswith("image.")}
-    config |= {key: service.config.get(key, "") for key in ("oci.entrypoint", "oci.command")}
+def _image_defaults(instance: Json) -> Json:
+    """Return the `config` object of an application's image, which the daemon has validated."""
+    return dict(json.loads(instance["config"].get("image.oci.config") or "{}"))
+
+
+def _command_keys(service: Service, entrypoint: str | None, command: Sequence[str]) -> dict[str, str]:
+    """Return the keys from which `invocation.arguments` computes the command of `run`."""
+    config = {key: service.config.get(key, "") for key in ("oci.entrypoint", "oci.command")}
     if entrypoint is not None:
         config["oci.entrypoint"] = f"{entrypoint} {shlex.join(command)}".strip()
         config["oci.command"] = ""
@@ -181,11 +185,12 @@ def _execute(project: Project, instance: Json, session: _Session, arguments: Seq
         uid, _, gid = session.user.partition(":")
         config = {**config, "oci.uid": uid, "oci.gid": gid}
     accounts = [project.read_accounts(name, path) for path in ("/etc/passwd", "/etc/group")]
+    image = _image_defaults(instance)
     try:
-        user = process.find_user(config, *accounts)
+        user = invocation.find_user(config, image.get("User") or "", *accounts)
     except InvalidSetting as error:
         raise ApiError(f"{str(error).rpartition('. ')[0]}. Name another one, or a number, with --user") from None
-    has_home = "environment.HOME" in config or "HOME" in process.image_environment(config)
+    has_home = "environment.HOME" in config or any(entry.startswith("HOME=") for entry in image.get("Env") or ())
     variables = [] if has_home else [f"HOME={user.home}"]
     for variable in session.variables:
         if "=" in variable or variable in os.environ:

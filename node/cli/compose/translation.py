@@ -11,7 +11,7 @@ from ipaddress import ip_address
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.network import dns_aliases
-from lxdnode.drivers.oci import process
+from lxdnode.drivers.oci import invocation
 from lxdnode.drivers.oci.reference import Reference
 from lxdnode.node.cli import application_spec
 from lxdnode.node.cli.application_spec import Devices, Port
@@ -357,7 +357,7 @@ class _Translation:
             return ""
         lines = ["127.0.0.1 localhost", "::1 localhost"]
         if config.keys() & {"oci.hostname", "oci.domainname"}:  # First, because `hostname -f` takes the first match.
-            own_names = " ".join(process.own_names(config, self._owner.instance_name(name)))
+            own_names = " ".join(invocation.own_names(config, self._owner.instance_name(name)))
             networks = sorted(memberships) if self._has_networks else []
             own = [address for key in networks for address in self._addresses(name, key)]
             lines += [f"{address} {own_names}" for address in own or ["127.0.1.1"]]

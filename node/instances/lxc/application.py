@@ -30,7 +30,7 @@ from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.drivers.lxc.config_file import Application, Configuration
 from lxdnode.drivers.oci import empty_volumes, hardening, mount_paths, network, process, runtime_files, volume_fill
 from lxdnode.drivers.oci.config import is_application
-from lxdnode.drivers.oci.runtime_files import TOOLS
+from lxdnode.drivers.oci.invocation import TOOLS, host_name
 from lxdnode.drivers.storage.initial_owner import INITIAL_KEYS
 from lxdnode.node.errors import NotFound
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice
@@ -150,14 +150,14 @@ class ApplicationStart:
             init = f"{TOOLS}/init {TOOLS}/command"
             if config.get("oci.capabilities"):
                 init += f" {hardening.kept_capabilities(config):x}"
-            host_name = process.host_name(config, self._instance.name)
+            own_name = host_name(config, self._instance.name)
         sysctls = network.sysctls(idmap or of_process(os.getpid()))
         if idmap:  # In a privileged container, they would change the host.
             sysctls |= hardening.sysctls(config)
         return replace(
             configuration,
             application=Application(init, self._paths.wait_status, is_true(config.get("oci.no_new_privileges"))),
-            hostname=host_name,
+            hostname=own_name,
             readonly=configuration.readonly or hardening.is_read_only(config),
             parts=(*configuration.parts, *tools),
             sysctls={**sysctls, **configuration.sysctls},
@@ -184,8 +184,8 @@ class ApplicationStart:
     def _write_command(self, live: ContainerHandle, volumes: list[str]) -> None:
         config = self._instance.config
         directory = process.directory(config)
-        host_name = process.host_name(config, self._instance.name)
-        variables = {"HOSTNAME": host_name} | process.image_environment(config) | environment(config)
+        own_name = host_name(config, self._instance.name)
+        variables = {"HOSTNAME": own_name} | process.image_environment(config) | environment(config)
         with root_of(live.running.init, self._instance.idmap) as root, Root(self._rootfs, self._disk_map) as image:
             user = process.user(root, config)
             to_host(self._instance.idmap, user.uid, user.gid)  # Raises if the container does not have these IDs.
@@ -194,7 +194,7 @@ class ApplicationStart:
             runtime_files.create_volume_paths(root, process.volume_paths(config), user)
             runtime_files.create_working_directory(root, image, directory, user)
             self._command.write_bytes(process.encode(root, config, user, variables))
-        _save(self._paths.main_process, MainProcess(user.uid, user.gid, directory, host_name))
+        _save(self._paths.main_process, MainProcess(user.uid, user.gid, directory, own_name))
 
 
 def _has_initial_owner(device: Device, volume: Volume) -> bool:

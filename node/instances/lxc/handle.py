@@ -24,7 +24,8 @@ from lxdnode.drivers.lxc import attach, console
 from lxdnode.drivers.lxc.containers import HALT_SIGNAL_FILE, STOP_SIGNAL_FILE, RunningContainer, Runtime
 from lxdnode.drivers.lxc.interception import supervisor as interception
 from lxdnode.drivers.oci.config import is_application
-from lxdnode.drivers.oci.process import DEFAULT_PATH, image_environment
+from lxdnode.drivers.oci.invocation import DEFAULT_PATH
+from lxdnode.drivers.oci.process import image_environment
 from lxdnode.node.instances.driver.attached_devices import AttachedDevice
 from lxdnode.node.instances.driver.handle import DevlxdHandler, InstanceHandle, InstancePaths, ProbeAddresses
 from lxdnode.node.instances.driver.instance import Command, Console, ExecSpec, MainProcess

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from lxdnode.drivers.linux.idmap import Range, insert, parse_raw
-from lxdnode.drivers.oci import manifests, network, process
+from lxdnode.drivers.oci import invocation, manifests, network, process
 from lxdnode.node.records.healthcheck_keys import check_of
 
 
@@ -60,7 +60,7 @@ def test_which_application_is_pid_1(command: str, keys: dict[str, str], has_s6: 
     ],
 )
 def test_full_name_comes_first_among_the_own_names(keys: dict[str, str], names: list[str]) -> None:
-    assert process.own_names(keys, "web") == names
+    assert invocation.own_names(keys, "web") == names
 
 
 def test_null_stands_for_an_absent_value() -> None:

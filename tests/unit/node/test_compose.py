@@ -153,7 +153,6 @@ def test_ports_of_both_versions(entry: Any, port: Port) -> None:
         ({"cap_drop": ["FLY"]}, {}, 'web.cap_drop: Unknown capability "FLY"'),
         ({"security_opt": ["seccomp:unconfined"]}, {}, "security.syscalls.deny"),
         ({"security_opt": ["no-new-privileges:maybe"]}, {}, "Write no-new-privileges:true"),
-        ({"stop_signal": "SIGNONE"}, {}, "web.stop_signal: Unknown signal"),
         ({"hostname": "a b"}, {}, "web.hostname"),
         ({"tmpfs": "/a:dev"}, {}, "not supported: dev. Use only: size"),
         ({"tmpfs": "/a:uid=bob"}, {}, 'invalid uid "bob"'),

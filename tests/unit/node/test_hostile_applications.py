@@ -9,7 +9,7 @@ import pytest
 
 from lxdnode.drivers.errors import InvalidSetting
 from lxdnode.drivers.linux.files import Attributes, Root
-from lxdnode.drivers.oci import process, runtime_files
+from lxdnode.drivers.oci import invocation, process, runtime_files
 from lxdnode.drivers.oci.reference import Reference
 from lxdnode.node.application_updates import unsaved_data
 from lxdnode.node.auth import attachments
@@ -39,7 +39,7 @@ def test_deep_directory_needs_no_quadratic_memory(tmp_path: Path) -> None:
 def test_search_for_the_program_is_bounded(tmp_path: Path, name: str, directory: str, path: str) -> None:
     config = {"oci.entrypoint": name, "oci.cwd": directory}
     with Root(tmp_path, ()) as root, pytest.raises(InvalidSetting, match="at most"):
-        process.encode(root, config, process.User(0, 0, [], "/"), {"PATH": path})
+        process.encode(root, config, invocation.User(0, 0, [], "/"), {"PATH": path})
 
 
 def test_directory_with_many_names_is_searched_once(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ import pytest
 from lxdnode.api import config_secrets
 from lxdnode.drivers.config import HIDDEN, InvalidKey, Key, Table, integer
 from lxdnode.drivers.errors import InvalidSetting
-from lxdnode.drivers.oci import process
+from lxdnode.drivers.oci import invocation, process
 from lxdnode.node.errors import CommandRefused, Invalid
 from lxdnode.node.healthchecks import probes
 from lxdnode.node.notifications.channels import KEYS
@@ -63,7 +63,7 @@ def test_missing_program_of_the_entry_point_is_not_quoted(key: str) -> None:
     root = MagicMock()
     root.open_path.side_effect = FileNotFoundError
     with pytest.raises(InvalidSetting, match=f"no executable file for the first word of {key}"):
-        process.encode(root, {key: f"PASSWORD={MARKER} app"}, process.User(0, 0, [0], "/"), {})
+        process.encode(root, {key: f"PASSWORD={MARKER} app"}, invocation.User(0, 0, [0], "/"), {})
 
 
 async def test_guest_that_refuses_a_health_check_is_quoted_only_as_output(monkeypatch: pytest.MonkeyPatch) -> None:
