@@ -66,6 +66,7 @@ from lxdnode.node.members.peers import Peers
 from lxdnode.node.metrics.collector import Metrics
 from lxdnode.node.networks.external.holder import ExternalAddresses
 from lxdnode.node.networks.manager import Networks
+from lxdnode.node.networks.overlays import Overlays
 from lxdnode.node.notifications.notifier import Notifier
 from lxdnode.node.offsite_backups.manager import Offsite
 from lxdnode.node.operations.event_forwarding import EventForwarder
@@ -450,6 +451,6 @@ async def _on_signal(node: Node, end: Callable[[], None], task_status: trio.Task
             return
 
 
-def instance_drivers(node: Node, storage: Storage, shifter: VolumeShifter) -> Drivers:
+def instance_drivers(node: Node, storage: Storage, overlays: Overlays, shifter: VolumeShifter) -> Drivers:
     """Construct the driver for each supported instance type."""
-    return {CONTAINER: LxcDriver(node, storage, shifter), VIRTUAL_MACHINE: QemuDriver(node, storage, shifter)}
+    return {CONTAINER: LxcDriver(node, storage, overlays, shifter), VIRTUAL_MACHINE: QemuDriver(node, storage, shifter)}

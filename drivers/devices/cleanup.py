@@ -14,13 +14,16 @@ from lxdnode.drivers.devices.nic import host_routes, sriov, vlans
 from lxdnode.drivers.devices.proxy import conntrack, supervisor
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import mount_api, mountinfo
+from lxdnode.drivers.network import published_ports
+
+_ORDER = {published_ports.KIND: -1, conntrack.KIND: 1}
+"""The overlays read the publications again when a table is removed, and until then a proxy accepts new connections."""
 
 
 def remove(directory: Path, device: str | None = None) -> None:
     """Remove the host-side resources of one device, or of all devices if `device` is None. Blocks."""
     unmount(directory, device)
-    # Flush conntrack last: a NAT proxy accepts new connections until its table is removed.
-    for path in sorted(_device_files(directory, device), key=lambda path: path.name.startswith(f"{conntrack.KIND}.")):
+    for path in sorted(_device_files(directory, device), key=lambda path: _ORDER.get(path.name.partition(".")[0], 0)):
         if path.name.startswith(("proxy.", "interception.")):
             supervisor.stop(path)
         elif path.name.startswith(f"{nftables.KIND}."):

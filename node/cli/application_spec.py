@@ -1,7 +1,7 @@
 """Translate Docker's ports, mounts and variables into devices and keys, for `lxd-node launch` and `compose`.
 
-A port is published by a proxy device without NAT. That works on every kind of network, needs no static address, and
-follows the instance to another member. A restricted project needs `restricted.devices.proxy=allow` for it.
+A port is published by a proxy device with `keep_source`. That works on every kind of network, needs no static address,
+and follows the instance to another member. A restricted project needs `restricted.devices.proxy=allow` for it.
 Rejected: `nat=true`, which overlays refuse, and a bridge's forward, which stays on its member.
 """
 
@@ -25,12 +25,14 @@ class Port:
 
     Attributes:
         address: The host's IP address, without brackets, or "" for all addresses of both IP versions.
+        serves_ipv6: Whether the application is expected to listen on IPv6. If not, IPv6 clients are relayed to IPv4.
     """
 
     host: str
     container: str
     protocol: str = "tcp"
     address: str = ""
+    serves_ipv6: bool = False
 
     def is_for(self, fixed_address: str) -> bool:
         """Return whether the port goes on a fixed address. A port that names another address is not meant for all."""
@@ -105,7 +107,10 @@ def _proxy(port: Port) -> tuple[str, dict[str, str]]:
     name = f"{port.protocol}-{port.host}" + ("" if address.is_unspecified else f"-{_digest(host)}")
     # The wildcard stands for the application's address. PostgreSQL would ask a client from 127.0.0.1 for no password.
     connect = f"{port.protocol}:0.0.0.0:{port.container}"
-    return name, {"type": "proxy", "listen": f"{port.protocol}:{host}:{port.host}", "connect": connect}
+    device = {"type": "proxy", "listen": f"{port.protocol}:{host}:{port.host}", "connect": connect}
+    if not address.is_loopback and (address.version == 4 or (port.serves_ipv6 and not address.is_link_local)):
+        device["keep_source"] = "ipv4,ipv6" if port.serves_ipv6 else "ipv4"
+    return name, device
 
 
 def _count_ports(text: str) -> int:

@@ -2,7 +2,7 @@
 
 import secrets
 import socket
-from collections.abc import Iterable
+from collections.abc import Collection
 from ipaddress import ip_address
 
 import msgspec
@@ -13,9 +13,11 @@ from lxdnode.drivers.linux import netlink
 from lxdnode.drivers.network.overlay import layout
 from lxdnode.drivers.network.overlay.spec import ETHERNET_MTU, Endpoint, Mesh, OffLimits
 from lxdnode.drivers.network.overlay.wireguard import WireGuard
+from lxdnode.drivers.network.published_ports import Publication
 from lxdnode.node.members.db import is_clustered, members
 from lxdnode.node.records.members import MEMBERS
 from lxdnode.node.records.networks import ENDPOINTS, NETWORKS, OverlayEndpoint
+from lxdnode.node.records.projects import PROJECTS
 from lxdnode.node.settings.keys import OVERLAY_ENCRYPTION
 from lxdnode.node.settings.settings import value_of
 from lxdnode.node.state import Node
@@ -35,8 +37,10 @@ def mesh_of(view: View, member: int) -> Mesh:
     return Mesh(member, reachable, is_encrypted)
 
 
-def off_limits(view: View, own: Iterable[str], exits: frozenset[int]) -> OffLimits:
-    """Return what the instances on overlays must not connect to, given this host's `own` addresses and `exits`."""
+def off_limits(
+    view: View, own: Collection[str], exits: frozenset[int], published: tuple[Publication, ...]
+) -> OffLimits:
+    """Return what the instances on overlays must not connect to, given this host's `own` addresses."""
     addresses = {address for record in _records(view).values() for address in record.addresses}
     for member in members(view):  # It may not have published anything yet.
         try:
@@ -46,7 +50,9 @@ def off_limits(view: View, own: Iterable[str], exits: frozenset[int]) -> OffLimi
     bridges = (
         network.name for _id, network in view.all(NETWORKS) if network.type == "bridge" and network.phase != "defined"
     )
-    return OffLimits(frozenset(addresses.union(own)), frozenset(bridges), exits)
+    projects = view.all(PROJECTS) if published else ()
+    restricted = frozenset(project.name for _id, project in projects if is_true(project.config.get("restricted")))
+    return OffLimits(frozenset(addresses.union(own)), frozenset(bridges), exits, published, frozenset(own), restricted)
 
 
 def _records(view: View) -> dict[int, OverlayEndpoint]:

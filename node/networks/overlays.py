@@ -11,7 +11,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux import netlink
-from lxdnode.drivers.network import acl, dnsmasq, firewall, interfaces, netlink_monitor
+from lxdnode.drivers.network import acl, dnsmasq, firewall, interfaces, netlink_monitor, published_ports
 from lxdnode.drivers.network.keys import is_set
 from lxdnode.drivers.network.overlay import host_rules, layout, overlay, rules, spec
 from lxdnode.drivers.network.overlay.namespace import HOST, Namespace
@@ -24,7 +24,7 @@ from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.networks import acls, overlay_endpoints
 from lxdnode.node.records.members import CLUSTERS, MEMBERS, is_witness
 from lxdnode.node.records.networks import ENDPOINTS, NETWORKS, PORTS, Network, Port, port_key, ports_of
-from lxdnode.node.records.projects import qualify
+from lxdnode.node.records.projects import PROJECTS, qualify
 from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
@@ -79,6 +79,7 @@ class Overlays:
         self._retry_at = 0.0
         self._own_addresses: Collection[str] = ()
         self._exits = frozenset[int]()
+        self._published: tuple[published_ports.Publication, ...] = ()
         self._suspects: set[str] = set()
         """The IDs of the overlays in whose namespaces something has changed, and `_HOST_RULES`."""
         self._sync_wakeup = Wakeup()
@@ -89,7 +90,7 @@ class Overlays:
     def tasks(self, after: trio.Event) -> tuple[Task, ...]:
         """Return the background tasks, which begin when `after` is set."""
         cluster = [MEMBERS.name, CLUSTERS.name, ENDPOINTS.name, NETWORKS.name]
-        tables = [*cluster, SETTINGS.name, PORTS.name]
+        tables = [*cluster, SETTINGS.name, PORTS.name, PROJECTS.name]
         return (
             Task("overlays", self._sync_all, after, tables=tables, wakeup=self._sync_wakeup),
             Task("overlay-endpoint", self._publish, after, tables=cluster, wakeup=self._publish_wakeup),
@@ -102,7 +103,7 @@ class Overlays:
         view = self._node.store.view()
         ids = [id for id, other in view.all(NETWORKS) if other.number == record.number]
         async with self._lock:
-            await self._read_interfaces()
+            await self._read_host()
             for id in set(ids) - self._tracked.keys():
                 self._forget(record.number)  # This server has joined a cluster, where the number means another network.
                 empty = Spec(record.number, record.vni, {}, Mesh(self._node.member, {}))
@@ -126,6 +127,18 @@ class Overlays:
                     tracked.used.add(key)
                     tracked.changed.add(key)
             await self._sync_or_raise({port.network for port in ports})
+
+    async def read_publications(self, number: int) -> None:
+        """Apply this host's published ports to the overlay with a number now, and to the other overlays soon.
+
+        A withdrawn port needs no call, because the removal of its table on the host causes a check.
+
+        Raises:
+            DriverError: The overlay could not be updated.
+        """
+        async with self._lock:
+            await self._read_publications()
+            await self._sync_or_raise([id for id, one in self._tracked.items() if one.driver.spec.number == number])
 
     async def remove(self, number: int) -> None:
         """Remove the overlay with a number from this host, if it exists."""
@@ -159,7 +172,14 @@ class Overlays:
             self.errors.pop(id, None)
             self._rewatch.set()
 
-    async def _read_interfaces(self) -> None:
+    async def _read_publications(self) -> None:
+        published = await trio.to_thread.run_sync(published_ports.read_all, self._node.directory / "devices")
+        if published != self._published:
+            self._published = published
+            self._sync_wakeup.set()
+
+    async def _read_host(self) -> None:
+        await self._read_publications()
         addresses = await trio.to_thread.run_sync(overlay_endpoints.host_addresses)
         exits = await trio.to_thread.run_sync(host_rules.find_exits)
         if (addresses, exits) != (self._own_addresses, self._exits):
@@ -198,7 +218,7 @@ class Overlays:
             return
         view = self._take_changes()
         mesh, mesh_error = await self._connect(overlay_endpoints.mesh_of(view, self._node.member))
-        off_limits = overlay_endpoints.off_limits(view, self._own_addresses, self._exits)
+        off_limits = overlay_endpoints.off_limits(view, self._own_addresses, self._exits, self._published)
         for id in ids:
             record = view.get(NETWORKS, id)
             message = ""
@@ -331,7 +351,7 @@ class Overlays:
         suspects = self._suspects
         self._suspects = set()
         async with self._lock:
-            await self._read_interfaces()
+            await self._read_host()
             if not await self._wireguard.check():
                 self._sync_wakeup.set()
             links = await trio.to_thread.run_sync(netlink.host_interfaces)
@@ -357,7 +377,7 @@ def _for_driver(network: Network, port: Port) -> spec.Port:
     # The ports of a large network follow a change of its subnets in later transactions.
     ipv4 = port.ipv4 if is_set(network.config, "ipv4.address") else ""
     ipv6 = port.ipv6 if is_set(network.config, "ipv6.address") else ""
-    return spec.Port(port.hwaddr, port.member, dnsmasq.dns_label(name), ipv4, ipv6, tuple(port.aliases))
+    return spec.Port(port.hwaddr, port.member, dnsmasq.dns_label(name), ipv4, ipv6, tuple(port.aliases), port.project)
 
 
 def _policy(view: View, network: Network, own: Mapping[str, str]) -> Policy | None:

@@ -29,6 +29,7 @@ const port = { port: "80", host: "", protocol: "tcp", address: "" };
 test.each<[Partial<settings.PortRow>, settings.Workload, object]>([
   [{}, "container", { listen: "tcp:0.0.0.0:80", connect: "tcp:127.0.0.1:80" }],
   [{ host: "8080", address: "fd00::1" }, "application", { listen: "tcp:[fd00::1]:8080", connect: "tcp:0.0.0.0:80" }],
+  [{}, "application", { listen: "tcp:0.0.0.0:80", connect: "tcp:0.0.0.0:80", keep_source: "ipv4" }],
   [{ address: "10.0.0.1" }, "vm", { listen: "tcp:10.0.0.1:80", connect: "tcp:0.0.0.0:80", nat: "true" }],
 ])("the port %j of a %s", (fields, workload, keys) => {
   const device = settings.portDevice({ ...port, ...fields }, workload);

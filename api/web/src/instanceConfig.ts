@@ -152,6 +152,7 @@ export function portDevice(row: PortRow, workload: Workload): Config {
     listen: `${row.protocol}:${address.includes(":") ? `[${address}]` : address}:${host}`,
     connect: `${row.protocol}:${inside}:${port}`,
     ...(workload === "vm" && { nat: "true" }),
+    ...(workload === "application" && !/^127\.|:/.test(address) && { keep_source: "ipv4" }),
   };
 }
 

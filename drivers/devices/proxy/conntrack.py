@@ -1,4 +1,4 @@
-"""Record and delete the conntrack entries of a proxy device with `nat=true`.
+"""Record and delete the conntrack entries of a proxy device with `nat=true` or `keep_source`.
 
 The kernel keeps translating an active connection after its NAT rule is removed. Entries are deleted over raw netlink:
 pyroute2 would take a minute for a table that a container has filled, and `conntrack --delete` rereads the table for
@@ -9,7 +9,7 @@ import re
 import socket
 import struct
 import subprocess
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from lxdnode.drivers.linux.netlink import attribute
+from lxdnode.drivers.linux.netlink import attribute, host_interfaces
 
 logger = structlog.get_logger(__name__)
 KIND = "flows"
@@ -77,18 +77,38 @@ def delete(protocol: str, host: str, ports: Iterable[int], target: str) -> None:
         logger.warning("failed to close the connections of a removed forward", address=host, error=str(error))
 
 
+def delete_local(protocol: str, host: str, ports: Iterable[int]) -> None:
+    """Delete the entries of the connections to ports of this host, so that a new translation applies to them.
+
+    `host` is one of the host's addresses, or "" for all. Blocks; errors are logged.
+    """
+    hosts = {host} if host else {own.address for link in host_interfaces().values() for own in link.addresses}
+    wanted = frozenset(ports)
+    try:
+        entries = _list("--proto", protocol)
+        _delete(protocol, (entry for entry in entries if entry[2] in hosts and int(entry[4]) in wanted))
+    except (OSError, subprocess.CalledProcessError) as error:
+        logger.warning("failed to reset the connections of a published port", error=str(error))
+
+
 def _delete_entries(flows: _Flows) -> None:
-    """Delete the matching conntrack entries over netlink.
+    filters = ["--dst-nat", "--proto", flows.protocol, "--reply-src", flows.target]
+    filters += ["--orig-dst", flows.host] if flows.host else []
+    _delete(flows.protocol, (entry for entry in _list(*filters) if int(entry[4]) in flows.ports))
+
+
+def _list(*filters: str) -> Iterator[re.Match[str]]:
+    listed = subprocess.run(["conntrack", "--dump", *filters], capture_output=True, text=True, check=True).stdout
+    return _ENTRY.finditer(listed)
+
+
+def _delete(protocol: str, entries: Iterable[re.Match[str]]) -> None:
+    """Delete listed conntrack entries over netlink.
 
     Replies are not read: the deletion is complete when `send` returns, and they only report entries that were already
     gone.
     """
-    filters = ["--dst-nat", "--proto", flows.protocol, "--reply-src", flows.target]
-    filters += ["--orig-dst", flows.host] if flows.host else []
-    listed = subprocess.run(["conntrack", "--dump", *filters], capture_output=True, text=True, check=True).stdout
-    requests = (
-        _delete_request(flows.protocol, entry) for entry in _ENTRY.finditer(listed) if int(entry[4]) in flows.ports
-    )
+    requests = (_delete_request(protocol, entry) for entry in entries)
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETFILTER) as kernel:
         while batch := b"".join(islice(requests, _BATCH_SIZE)):
             kernel.send(batch)

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Literal
 
-from lxdnode.drivers.config import Key, boolean, integer, is_true
+from lxdnode.drivers.config import Key, boolean, integer, is_true, list_of, one_of, split_list
 from lxdnode.drivers.devices.device import Device, DeviceContext, DeviceType, Part, escape_name
 from lxdnode.drivers.devices.proxy import nat
 from lxdnode.drivers.devices.proxy.address import Address
@@ -81,6 +81,7 @@ def _check(device: Device) -> None:
     if is_true(device.get("proxy_protocol")) and (connect.protocol != "tcp" or is_true(device.get("nat"))):
         raise ValueError("The PROXY header can only be sent to tcp servers in non-nat mode")
     _check_nat(device, listen, connect)
+    _check_keep_source(device, listen, connect)
 
 
 def _require_ip_address(key: str, address: Address) -> None:
@@ -108,6 +109,33 @@ def _check_nat(device: Device, listen: Address, connect: Address) -> None:
         raise ValueError("Proxying between IPv4 and IPv6 is not supported when using NAT")
 
 
+def _check_keep_source(device: Device, listen: Address, connect: Address) -> None:
+    if not (versions := kept_versions(device)):
+        return
+    if device.get("bind") in _INSTANCE_SIDE or is_true(device.get("nat")) or is_true(device.get("proxy_protocol")):
+        raise ValueError("keep_source cannot be combined with bind=instance, nat or proxy_protocol. Unset one of them")
+    if listen.protocol != connect.protocol or listen.protocol == "unix":
+        raise ValueError("keep_source needs tcp on both sides, or udp on both sides. Use proxy_protocol instead")
+    if not ip_address(connect.host or "::").is_unspecified:
+        raise ValueError(
+            f"keep_source leads to the instance's own address. Set connect={connect.protocol}:0.0.0.0:PORT"
+        )
+    address = ip_address(listen.host or "::")
+    if not address.is_unspecified and (not _is_routable(address) or address.version not in versions):
+        raise ValueError(f"keep_source={device['keep_source']} has no effect on the address {address}. Unset it")
+
+
+def _is_routable(address: IPv4Address | IPv6Address) -> bool:
+    """Return whether the kernel can pass the connections to a listen address on to an instance."""
+    is_special = isinstance(address, IPv6Address) and (address.is_link_local or address.ipv4_mapped or address.scope_id)
+    return not (is_special or address.is_loopback or address.is_multicast)
+
+
+def kept_versions(device: Device) -> set[int]:
+    """Return the IP versions for which a proxy keeps the client's address."""
+    return {version for version in (4, 6) if f"ipv{version}" in split_list(device.get("keep_source", ""))}
+
+
 def nat_target(device: Device) -> str | None:
     """Return the container address that a NAT proxy forwards to, or None if the proxy does not use NAT."""
     return _parse_ranges(device["connect"])[0].host if is_true(device.get("nat")) else None
@@ -132,6 +160,8 @@ def _start(context: DeviceContext) -> list[Part]:
         return []
     if listen[0].protocol == "udp" and connect[0].protocol != "udp":
         raise InvalidSetting("Proxying from udp to non-udp protocol is not supported")
+    if kept_versions(device) and not context.is_application:
+        raise InvalidSetting("Only the proxies of application containers can have keep_source. Use nat=true instead")
     listens_in_container = device.get("bind") in _INSTANCE_SIDE
     maps = [context.idmap, ()] if listens_in_container else [(), context.idmap]
     owner = to_host(maps[0], _number(device, "uid"), _number(device, "gid"))
@@ -148,6 +178,7 @@ def _start(context: DeviceContext) -> list[Part]:
             file=context.directory / f"proxy.{escape_name(context.name)}.pid",
             pools=context.pools,
             avoids_loopback=context.is_application and not listens_in_container,
+            is_exclusive=bool(kept_versions(device)),
         )
     ]
 
@@ -171,6 +202,11 @@ PROXY = DeviceType(
             "false",
             extension="proxy_nat",
             doc="Forward with kernel NAT to the static address of a bridged NIC",
+        ),
+        Key(
+            "keep_source",
+            list_of(one_of("ipv4", "ipv6")),
+            doc="`ipv4`, `ipv6` or both: the clients whose own address an application container sees",
         ),
         Key(
             "proxy_protocol",

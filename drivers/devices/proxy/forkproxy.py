@@ -59,6 +59,7 @@ class Forward(msgspec.Struct, frozen=True, tag_field="part"):
         file: PID file of the process.
         pools: Directory in which the storage pools are mounted.
         avoids_loopback: Whether a wildcard in `connect` stands for the address of an interface.
+        is_exclusive: Whether a UDP port below 1024 must not be shared with another program.
     """
 
     listen: list[Address]
@@ -71,6 +72,7 @@ class Forward(msgspec.Struct, frozen=True, tag_field="part"):
     file: Path
     pools: Path | None = None
     avoids_loopback: bool = False
+    is_exclusive: bool = False
 
 
 def main() -> None:
@@ -220,7 +222,8 @@ def _listen(address: Address, forward: Forward, tree: Root, files: list[tuple[in
         files.append(_bind_file(listener, address.host, forward, tree))
     else:
         # For UDP this shares the port, and the last socket bound gets all traffic. Port 53 may be shared with dnsmasq.
-        if address.protocol == "tcp" or (address.protocol == "udp" and address.port in _PRIVILEGED_PORTS):
+        is_shared = address.protocol == "udp" and address.port in _PRIVILEGED_PORTS and not forward.is_exclusive
+        if address.protocol == "tcp" or is_shared:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind(address.sockaddr)
     if address.protocol == "tcp":  # Inherited by connections. Otherwise a dead client holds its slot forever.

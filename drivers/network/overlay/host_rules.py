@@ -25,6 +25,7 @@ def chains(spec: Spec, off_limits: OffLimits) -> dict[str, list[str]]:
     from_members = [f"{tunnel} {match} accept" for match in address_matches("saddr", endpoints)]
     bridges = [f'"{bridge}"' for bridge in sorted(off_limits.bridges)]
     guests = [*bridges, f'"{layout.HOST_PREFIX}*"']
+    published = [spec.uplink.published_address(version) for version in spec.gateways]
     return {
         "input hook input priority filter": [
             *(f"{tunnel} iifname {guest} drop" for guest in guests),
@@ -44,6 +45,7 @@ def chains(spec: Spec, off_limits: OffLimits) -> dict[str, list[str]]:
             f"{tunnel} drop",
             "ct state established,related accept",
             f"{arriving} ct state != new drop",
+            *(f'oifname "{name}" {match} ct status dnat accept' for match in address_matches("daddr", published)),
             *(f'oifname "{name}" {FAMILY[version]} daddr {subnet} drop' for version, subnet in layout.INTERNAL.items()),
             "ct status dnat accept",  # Forwards are public. The namespace refuses those on the hosts' own addresses.
             *(f"{arriving} oifname {bridge} drop" for bridge in bridges),

@@ -24,6 +24,8 @@ MEMBERS = {4: ip_network("169.254.192.0/18"), 6: ip_network("fd6c:7864:6f76::c00
 """The part of `INTERNAL` that `TRANSIT` has."""
 _UPLINKS = 0x4000
 """Offset of the uplinks in `INTERNAL`. Both parts avoid the gateway of routed NICs and clouds' metadata services."""
+_PUBLISHED = 0x6000
+"""Offset of the uplinks' second pairs of addresses."""
 
 
 @dataclass(frozen=True)
@@ -44,6 +46,18 @@ class Uplink:
     def next_hop(self, version: int) -> str:
         """Return the address of the namespace's end, through which the host routes into the overlay."""
         return str(INTERNAL[version][_UPLINKS + 2 * self.number + 1])
+
+    def published_address(self, version: int) -> str:
+        """Return the second address of the namespace's end, to which the host translates published ports.
+
+        The instances' own connections leave from `next_hop`. If published ports had that address too, an instance could
+        send from such a port, and receive the traffic of a client as its replies.
+        """
+        return str(INTERNAL[version][_PUBLISHED + 2 * self.number + 1])
+
+    def published_peer(self, version: int) -> str:
+        """Return the second address of the host's end, which gives the host its route to `published_address`."""
+        return str(INTERNAL[version][_PUBLISHED + 2 * self.number])
 
 
 def member_address(member: int, version: int) -> str:

@@ -4,7 +4,7 @@ import hashlib
 import json
 import os
 import socket
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -113,14 +113,18 @@ async def _ensure_tunnels(namespace: Namespace, underlay: Namespace, spec: Spec,
 
 
 def _host_addresses(spec: Spec) -> set[str]:
-    return {f"{spec.uplink.host_address(version)}/{_LINK_PREFIX[version]}" for version in spec.versions}
+    return _link_addresses(spec, spec.uplink.host_address, spec.uplink.published_peer)
+
+
+def _link_addresses(spec: Spec, *kinds: Callable[[int], str]) -> set[str]:
+    return {f"{address_of(version)}/{_LINK_PREFIX[version]}" for address_of in kinds for version in spec.versions}
 
 
 def _addresses(spec: Spec) -> dict[str, set[str]]:
     """Return the namespace's own interfaces with their addresses in CIDR notation."""
     wanted = {
         BRIDGE: {str(gateway) for gateway in spec.gateways.values()},
-        UPLINK: {f"{spec.uplink.next_hop(version)}/{_LINK_PREFIX[version]}" for version in spec.versions},
+        UPLINK: _link_addresses(spec, spec.uplink.next_hop, spec.uplink.published_address),
     }
     if 6 in spec.gateways:  # The kernel would add it only once the bridge has a port.
         wanted[BRIDGE].add(f"{link_local(layout.GATEWAY_HWADDR)}/64")

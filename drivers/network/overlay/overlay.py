@@ -9,6 +9,7 @@ from pathlib import Path
 
 import trio
 
+from lxdnode.drivers.devices.proxy import conntrack
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.linux.netlink import Interface, host_interfaces
 from lxdnode.drivers.network import dnsmasq, firewall, firewall_compat, neighbor_probe
@@ -17,6 +18,7 @@ from lxdnode.drivers.network.overlay import entries, host_rules, layout, links, 
 from lxdnode.drivers.network.overlay.namespace import Namespace
 from lxdnode.drivers.network.overlay.services import Services
 from lxdnode.drivers.network.overlay.spec import OffLimits, Port, Spec
+from lxdnode.drivers.network.published_ports import Publication
 
 
 class Overlay:
@@ -102,10 +104,17 @@ class Overlay:
         await self.namespace.batch("nft", await trio.to_thread.run_sync(script))
 
     async def guard(self, off_limits: OffLimits) -> None:
-        """Change what the instances must not connect to."""
-        if off_limits != self._off_limits:
+        """Change what the instances must not connect to, and the published ports."""
+        before = self._off_limits
+        if off_limits == before:
+            return
+        if host_rules.chains(self.spec, off_limits) != host_rules.chains(self.spec, before):
             await self._apply_host_rules(off_limits)
-            await self._apply_rules((), (), self._active)
+        self._off_limits = off_limits
+        await self._apply_rules((), (), self._active)
+        for old in before.published:
+            if old.overlay == self.spec.number and old not in off_limits.published:
+                await self.namespace.call(_close_connections, old)
 
     async def _apply_host_rules(self, off_limits: OffLimits) -> None:
         await firewall.apply_chains(self.spec.uplink.host_name, host_rules.chains(self.spec, off_limits))
@@ -139,6 +148,12 @@ class Overlay:
         if firewall.count_rules(listing, rules.TABLE) != sum(map(len, self._chains.values())):
             return "the rules in its namespace were removed"
         return await self.namespace.call(links.describe_drift, self.spec)
+
+
+def _close_connections(publication: Publication) -> None:
+    """Forget the connections of a withdrawn port, which would otherwise stay with its former instance. Blocks."""
+    for version, target in publication.versions.items():
+        conntrack.delete(publication.protocol, publication.host_target(version), publication.uplink_ports, target)
 
 
 def _advertise(old: Collection[Port], new: Collection[Port]) -> None:

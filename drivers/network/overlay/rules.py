@@ -9,7 +9,7 @@ from functools import lru_cache
 from ipaddress import IPv6Address
 
 from lxdnode.drivers.config import is_false
-from lxdnode.drivers.network import acl, spoof_rules
+from lxdnode.drivers.network import acl, published_ports, spoof_rules
 from lxdnode.drivers.network.allocation import NONE
 from lxdnode.drivers.network.firewall import FAMILY
 from lxdnode.drivers.network.overlay import layout
@@ -31,6 +31,7 @@ _HOOKS = {
     "answers": "route hook output priority -150",
     "acl_from": "filter hook forward priority 0",
     "acl_to": "filter hook forward priority 1",
+    "published": "nat hook prerouting priority -100",
     "outbound": "nat hook postrouting priority 100",
 }
 _POLICY_MARKS = 1 << 16
@@ -45,7 +46,8 @@ def chains(spec: Spec, off_limits: OffLimits, active: Active) -> Chains:
     """Return all chains of an overlay."""
     policies = dict.fromkeys(policy for policy in active.values() if policy)
     marks = {policy: _POLICY_MARKS + position for position, policy in enumerate(policies)}
-    return _bridge_chains(spec, active, marks) | _router_chains(spec, off_limits) | _acl_chains(spec, active, marks)
+    router = _router_chains(spec, off_limits, active)
+    return _bridge_chains(spec, active, marks) | router | _acl_chains(spec, active, marks)
 
 
 def reset() -> Iterator[str]:
@@ -149,10 +151,26 @@ def _ipv6_filter(port: Port) -> Iterator[str]:
     )
 
 
-def _router_chains(spec: Spec, off_limits: OffLimits) -> Chains:
+def _to_published_ports(off_limits: OffLimits, active: Active, versions: Sequence[int]) -> Iterator[str]:
+    """Yield the rules that let instances connect to this host's published ports.
+
+    The host translates these connections, and drops those that it has not translated. While its rules are flushed, they
+    reach the proxy process that holds the port.
+    """
+    restricted = [port for port in active if port.project in off_limits.restricted_projects]
+    for publication in off_limits.published:
+        strangers = ", ".join(port.hwaddr for port in restricted if port.project != publication.project)
+        senders = f"ether saddr != {{ {strangers} }} " if strangers else ""
+        for version, match in published_ports.matches(publication, off_limits.own_addresses):
+            if version in versions:
+                yield f'iifname "{BRIDGE}" oifname "{UPLINK}" {senders}{match} accept'
+
+
+def _router_chains(spec: Spec, off_limits: OffLimits, active: Active) -> Chains:
     members = {spec.tag(member, TRANSIT): member for member in spec.mesh.peers}
     inside = [*(gateway.network for gateway in spec.gateways.values()), *layout.MEMBERS.values()]
     with_nat = [version for version in spec.gateways if not is_false(spec.config.get(f"ipv{version}.nat"))]
+    published = (one for one in off_limits.published if one.overlay == spec.number)
     return {
         ("inet", "entering"): [
             f'iifname "{BRIDGE}" ct direction reply meta mark set ct mark',
@@ -176,6 +194,7 @@ def _router_chains(spec: Spec, off_limits: OffLimits) -> Chains:
             f'iifname "{UPLINK}" oifname != "{UPLINK}" ct status dnat accept',
             "ct state != new drop",  # NAT would skip the packet.
             *(f"{FAMILY[version]} daddr {subnet} reject" for version, subnet in layout.INTERNAL.items()),
+            *_to_published_ports(off_limits, active, with_nat),
             # Here, because a reload of the host's firewall flushes the rules there.
             *(f"{match} reject" for match in address_matches("daddr", off_limits.addresses)),
             *(f'iifname "{BRIDGE}" oifname "{UPLINK}" meta nfproto ipv{version} accept' for version in with_nat),
@@ -183,7 +202,11 @@ def _router_chains(spec: Spec, off_limits: OffLimits) -> Chains:
         ],
         # The router's own resets and ICMP errors. `fwmark_reflect` would send those for the instance back too.
         ("inet", "answers"): ["ct direction reply meta mark set ct mark"],
-        ("inet", "outbound"): [f'oifname "{UPLINK}" masquerade'],
+        ("inet", "published"): [rule for one in published for rule in published_ports.overlay_rules(one)],
+        ("inet", "outbound"): [
+            f'oifname "{UPLINK}" meta nfproto ipv{version} snat {FAMILY[version]} to {spec.uplink.next_hop(version)}'
+            for version in spec.versions
+        ],
         # The mark would otherwise select among the host's routes for the tunnel.
         ("inet", "leaving"): ["meta mark set 0"],
     }

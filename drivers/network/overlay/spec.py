@@ -10,6 +10,7 @@ import msgspec
 from lxdnode.drivers.network import acl, firewall
 from lxdnode.drivers.network.addresses import Interface
 from lxdnode.drivers.network.overlay import layout
+from lxdnode.drivers.network.published_ports import Publication
 
 ETHERNET_MTU = 1500
 _MIN_MTU = 1280
@@ -122,7 +123,10 @@ class Spec:
 
 
 class Port(msgspec.Struct, frozen=True, gc=False):
-    """A NIC on the member with the ID `member`. `name` is its DNS label. An address that it lacks is ""."""
+    """A NIC on the member with the ID `member`. `name` is its DNS label. An address that it lacks is "".
+
+    `project` is the project of its instance.
+    """
 
     hwaddr: str
     member: int
@@ -130,6 +134,7 @@ class Port(msgspec.Struct, frozen=True, gc=False):
     ipv4: str
     ipv6: str
     aliases: tuple[str, ...] = ()
+    project: str = ""
 
     @property
     def addresses(self) -> dict[int, str]:
@@ -154,8 +159,13 @@ class OffLimits:
         addresses: The IP addresses of all members.
         bridges: The names of the managed bridges.
         exits: All other bridges and veth interfaces of the host are off limits too, except those with these indexes.
+        published: This host's published ports. On `own_addresses`, which this host has, they are exempt.
+        restricted_projects: The projects whose instances may connect only to the published ports of their own project.
     """
 
     addresses: frozenset[str] = frozenset()
     bridges: frozenset[str] = frozenset()
     exits: frozenset[int] = frozenset()
+    published: tuple[Publication, ...] = ()
+    own_addresses: frozenset[str] = frozenset()
+    restricted_projects: frozenset[str] = frozenset()

@@ -6,6 +6,7 @@ once it is pulled. Until then they are left out, so `up` translates again after 
 
 import json
 import re
+from dataclasses import replace
 from graphlib import CycleError, TopologicalSorter
 from ipaddress import ip_address
 
@@ -422,8 +423,12 @@ class _Translation:
                 address = ip_address(port.address or "::")
                 if self._options.protect and not (address.is_unspecified or address.is_loopback):
                     raise ValueError(f"{address} would not follow a failover. Remove it, and use --address")
-                proxied.append(port)
+                proxied.append(replace(port, serves_ipv6=self._serves_ipv6(name)))
         return proxied
+
+    def _serves_ipv6(self, name: str) -> bool:
+        """Return whether the file enables IPv6 for a service. A network may have it although the file does not."""
+        return any(self._definition("networks", key).get("enable_ipv6") for key in _memberships(self._services[name]))
 
     def _forward(self, name: str, port: Port) -> None:
         if self._public_network:

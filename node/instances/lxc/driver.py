@@ -43,7 +43,7 @@ from lxdnode.node.instances.driver.interface import (
     StartSpec,
     Supervise,
 )
-from lxdnode.node.instances.lxc import application, start_settings
+from lxdnode.node.instances.lxc import application, published_ports, start_settings
 from lxdnode.node.instances.lxc.checkpoints import Checkpoints
 from lxdnode.node.instances.lxc.config import build_lxc_config
 from lxdnode.node.instances.lxc.devices import DeviceManager, lxc_parts
@@ -52,6 +52,7 @@ from lxdnode.node.instances.lxc.host_watch import DeviceNodeWatcher
 from lxdnode.node.instances.lxc.limits import CgroupLimits, ignored_limits, ignored_rates
 from lxdnode.node.instances.lxc.lxcfs_watch import LxcfsWatcher
 from lxdnode.node.instances.lxc.start_settings import cgroup_name, confinement
+from lxdnode.node.networks.overlays import Overlays
 from lxdnode.node.records.instances import Expanded
 from lxdnode.node.state import Node
 from lxdnode.node.storage import disks, volumes_db
@@ -70,7 +71,8 @@ class LxcDriver:
 
     raw_key = "raw.lxc"
 
-    def __init__(self, node: Node, storage: Storage, shifter: VolumeShifter) -> None:
+    def __init__(self, node: Node, storage: Storage, overlays: Overlays, shifter: VolumeShifter) -> None:
+        self._overlays = overlays
         self._node = node
         self._storage = storage
         self._runtime = Runtime(ForkServer(), cgroup.detect(), node.directory / "containers")
@@ -148,6 +150,7 @@ class LxcDriver:
                 await self._devices.post_start(instance, live)
                 if app:
                     await app.finish(self._node.store.view(), self._storage, live)
+                    await published_ports.update(self._node, self._overlays, instance, live)
                 if spec.stateful:
                     await run_blocking(id, self._limits.reapply, live, rootfs)
                     self._limits.write_cpus(self._limits.balance({}))
@@ -285,6 +288,7 @@ class LxcDriver:
     async def update_devices(self, instance: Expanded, live: ContainerHandle) -> None:
         await self._devices.reconcile(instance, live)
         await application.update_network(self._node.store.view(), instance, live)
+        await published_ports.update(self._node, self._overlays, instance, live)
 
     async def detach_unconfigured(self, instance: Expanded, live: ContainerHandle) -> None:
         await self._devices.detach_unconfigured(instance, live)

@@ -53,6 +53,7 @@ from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.machinery.work_queue import JobKind, WorkQueue
 from lxdnode.node.members.db import find_member
 from lxdnode.node.networks.manager import Networks
+from lxdnode.node.networks.overlays import Overlays
 from lxdnode.node.records import stacks
 from lxdnode.node.records.instances import (
     FROZEN,
@@ -72,7 +73,7 @@ from lxdnode.node.store.tables import Tx
 logger = structlog.get_logger(__name__)
 _UPDATE = JobKind("update", INSTANCES.name)
 _REATTACH = JobKind("reattach to", INSTANCES.name)
-NewDrivers = Callable[[Node, Storage, VolumeShifter], Drivers]
+NewDrivers = Callable[[Node, Storage, Overlays, VolumeShifter], Drivers]
 """Constructs the instance drivers, which share the shifter of custom volumes."""
 InstanceCallback = Callable[[str, InstanceHandle], Awaitable[None]]
 """Callback that takes the ID and handle of an instance that is running or has just exited."""
@@ -167,7 +168,7 @@ class Runner:
         self._maas = maas
         self._storage = storage
         self.shifter = VolumeShifter(node, storage)
-        self.drivers = drivers(node, storage, self.shifter)
+        self.drivers = drivers(node, storage, networks.overlays, self.shifter)
         self.checkpoint_store = CheckpointStore(node, storage)
         self._live: dict[str, InstanceHandle] = {}
         self._held_starts = WeakKeyDictionary[InstanceHandle, Callable[[], Awaitable[None]]]()

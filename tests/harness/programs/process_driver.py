@@ -22,6 +22,7 @@ from lxdnode.node.instances.driver.handle import DevlxdHandler, InstanceHandle, 
 from lxdnode.node.instances.driver.idmap_shift import VolumeShifter
 from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.instances.driver.interface import Drivers, StartSpec, Supervise
+from lxdnode.node.networks.overlays import Overlays
 from lxdnode.node.records.instances import Expanded
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
@@ -150,7 +151,7 @@ def register() -> None:
     """Make the daemon run instances of the type `virtual-machine` with this driver."""
     builtin = daemon.instance_drivers
 
-    def instance_drivers(node: Node, storage: Storage, shifter: VolumeShifter) -> Drivers:
-        return {**builtin(node, storage, shifter), VIRTUAL_MACHINE: _Driver(node.directory)}
+    def instance_drivers(node: Node, storage: Storage, overlays: Overlays, shifter: VolumeShifter) -> Drivers:
+        return {**builtin(node, storage, overlays, shifter), VIRTUAL_MACHINE: _Driver(node.directory)}
 
     daemon.instance_drivers = instance_drivers

@@ -18,7 +18,8 @@ from lxdnode.node.cli.launch import base_devices, parse_port, parse_variables, p
 )
 def test_port_becomes_a_proxy(text: str, listen: str, connect: str) -> None:
     (device,) = application_spec.devices([parse_port(text)]).values()
-    assert device == {"type": "proxy", "listen": listen, "connect": connect}
+    kept = {"keep_source": "ipv4"} if "0.0.0.0" in listen else {}
+    assert device == {"type": "proxy", "listen": listen, "connect": connect, **kept}
 
 
 @pytest.mark.parametrize(

@@ -418,9 +418,11 @@ function Ports(props: Props) {
     });
   const change = async ([name, old]: Device, values: Values) => {
     const row = held<settings.PortRow>(values);
-    const { listen } = settings.portDevice(row, workload);
+    const { listen, keep_source } = settings.portDevice(row, workload);
     const connect = old.connect.replace(/^\w+/, row.protocol).replace(/[^:]+$/, row.port.trim());
-    await patch(instance, { devices: { [name]: { ...old, listen, connect } } });
+    const device: Config = { ...old, listen, connect };
+    if (!keep_source && listen !== old.listen) delete device.keep_source; // The new address cannot have it.
+    await patch(instance, { devices: { [name]: device } });
   };
   const outside = ([, device]: Device) => {
     const row = settings.portRow(device);

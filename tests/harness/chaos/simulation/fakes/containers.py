@@ -26,6 +26,7 @@ from lxdnode.node.instances.driver.attached_devices import AttachedDevice, load_
 from lxdnode.node.instances.driver.handle import InstanceHandle, InstancePaths
 from lxdnode.node.instances.driver.instance import ExecSpec, RunningInstance
 from lxdnode.node.instances.driver.interface import Drivers, StartSpec, Supervise
+from lxdnode.node.networks.overlays import Overlays
 from lxdnode.node.records.instances import Expanded
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
@@ -348,7 +349,7 @@ def _crash(container: Container) -> None:
     container.end(Exit("crash", status))
 
 
-def _instance_drivers(node: Node, storage: Storage, shifter: idmap_shift.VolumeShifter) -> Drivers:
+def _instance_drivers(node: Node, storage: Storage, overlays: Overlays, shifter: idmap_shift.VolumeShifter) -> Drivers:
     return {CONTAINER: _Driver(node, storage, shifter)}
 
 
