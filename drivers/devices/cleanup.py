@@ -24,7 +24,7 @@ def remove(directory: Path, device: str | None = None) -> None:
     """Remove the host-side resources of one device, or of all devices if `device` is None. Blocks."""
     unmount(directory, device)
     for path in sorted(_device_files(directory, device), key=lambda path: _ORDER.get(path.name.partition(".")[0], 0)):
-        if path.name.startswith(("proxy.", "interception.")):
+        if path.name.startswith(("proxy.", "interception.", "resolver.")):
             supervisor.stop(path)
         elif path.name.startswith(f"{nftables.KIND}."):
             nftables.remove(path)

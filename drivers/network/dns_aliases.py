@@ -57,11 +57,11 @@ def host_names(aliases: Iterable[str], domain: str, taken: Container[str]) -> It
 
 
 def server_lines(aliases: Iterable[str], domain: str) -> Iterator[str]:
-    """Yield the lines of a servers file that keep queries for aliases with dots from the upstream servers.
+    """Yield the lines of a servers file that keep queries for aliases from the upstream servers.
 
     Those would answer for the IP version that the NIC lacks, with an error or a foreign address. Names below an alias
-    are still forwarded. A name without a dot needs no line, because resolvers look it up below the domain.
+    are still forwarded. A name without a dot needs the lines too, because nginx uses no search domain.
     """
     for name in {short_name(alias, domain) for alias in aliases}:
-        if "." in name and name != domain:
+        if name != domain:
             yield from (f"server=/{name}/", f"server=/*.{name}/#")

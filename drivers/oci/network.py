@@ -70,6 +70,11 @@ def metrics(names: Iterable[str], present: Interfaces) -> dict[str, int]:
     return {name: present[name].metric if name in present else new for new, name in enumerate(sorted(names), first)}
 
 
+def first(interfaces: Interfaces) -> str:
+    """Return the name of the interface whose default route is preferred, or "" if there are no interfaces."""
+    return min(interfaces, key=lambda name: interfaces[name].metric, default="")
+
+
 def plan(part: Nic, nic: Device, network: Mapping[str, str] | None, metric: int) -> Interface:
     """Return the settings of a NIC.
 

@@ -197,7 +197,7 @@ KEY_RULES = {
         limits.memory.swap limits.memory.swap.priority limits.network.priority limits.processes
         limits.hugepages.64KB limits.hugepages.1MB limits.hugepages.2MB limits.hugepages.1GB
         boot.autorestart oci.cwd oci.dns.domain oci.dns.nameservers oci.dns.search oci.entrypoint oci.gid oci.uid
-        oci.command oci.empty_variables oci.init stack.name
+        oci.command oci.dns.embedded oci.empty_variables oci.init stack.name
         oci.capabilities oci.domainname oci.hostname oci.no_new_privileges oci.readonly oci.stop_signal
         nvidia.driver.capabilities nvidia.require.cuda nvidia.require.driver
         linux.sysctl.net.* linux.sysctl.fs.mqueue.* linux.sysctl.kernel.domainname linux.sysctl.kernel.msgmax

@@ -114,6 +114,7 @@ APPLICATION_KEYS = (
     ),
     _process_key("oci.cwd", check_directory, doc="Working directory of an application, instead of its image's"),
     _resolver_key("oci.dns.domain", or_keywords(domain_name, ""), doc="Domain in an application's resolv.conf"),
+    Key("oci.dns.embedded", boolean, "false", doc="Answer an application's DNS queries at 127.0.0.11, as Docker does"),
     _resolver_key(
         "oci.dns.nameservers",
         list_of(address),

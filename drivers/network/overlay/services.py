@@ -111,7 +111,7 @@ class Services:
         # The name of an instance hides an alias for as long as it exists.
         hidden = (other for port in (*old, *new) for other in self._aliased.get(port.name.lower(), ()))
         self._write_names(spec, dict.fromkeys(_file_of(port) for port in (*old, *hidden, *new)))
-        if any("." in alias for port in (*old, *new) for alias in port.aliases):
+        if any(port.aliases for port in (*old, *new)):
             self._write_servers(spec)
 
     def _add(self, spec: Spec, port: Port) -> None:
@@ -134,7 +134,9 @@ class Services:
                 del self._aliased[alias]
 
     def _write_servers(self, spec: Spec) -> None:
-        lines = dns_aliases.server_lines(self._aliased, dns_aliases.domain_of(spec.config))
+        # Not the names of all instances, because each change of this file stalls DNS for a reload.
+        names = {port.name.lower() for ports in self._aliased.values() for port in ports}
+        lines = dns_aliases.server_lines(names.union(self._aliased), dns_aliases.domain_of(spec.config))
         dnsmasq.write_aliases(self._directory, (), lines)
 
     def _write_names(self, spec: Spec, files: Iterable[str]) -> None:

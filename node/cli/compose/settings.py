@@ -269,7 +269,7 @@ _ELSEWHERE = """cap_drop command configs container_name depends_on entrypoint ex
 profiles restart secrets tmpfs volumes""".split()
 _SATISFIED = ("expose", "shm_size", "stdin_open", "tty")
 """A network reaches all ports, /dev/shm has no size of its own, and the console is a terminal."""
-DEFAULTS = {"oci.init": "false"}
+DEFAULTS = {"oci.dns.embedded": "true", "oci.init": "false"}
 """Docker's defaults, where the daemon has others."""
 
 

@@ -25,10 +25,20 @@ from lxdnode.drivers.errors import DriverError, format_os_error
 from lxdnode.drivers.linux.blocking_io import run_blocking
 from lxdnode.drivers.linux.files import Root
 from lxdnode.drivers.linux.idmap import IdMap, of_process, supports_idmapped_mount, to_host
-from lxdnode.drivers.linux.procfs import idmap_of, root_of
+from lxdnode.drivers.linux.procfs import idmap_of, namespace_of, root_of
 from lxdnode.drivers.linux.timeouts import scaled_timeout
 from lxdnode.drivers.lxc.config_file import Application, Configuration
-from lxdnode.drivers.oci import empty_volumes, hardening, mount_paths, network, process, runtime_files, volume_fill
+from lxdnode.drivers.network.overlay.namespace import Namespace
+from lxdnode.drivers.oci import (
+    empty_volumes,
+    hardening,
+    mount_paths,
+    network,
+    process,
+    resolver,
+    runtime_files,
+    volume_fill,
+)
 from lxdnode.drivers.oci.config import is_application
 from lxdnode.drivers.oci.invocation import TOOLS, host_name
 from lxdnode.drivers.storage.initial_owner import INITIAL_KEYS
@@ -179,7 +189,21 @@ class ApplicationStart:
             await _configure_network(
                 view, instance, live, {}, network.preparation(instance.config, instance.name, files)
             )
+            if is_true(instance.config.get("oci.dns.embedded")):
+                await self._start_resolver(live, has_own_hosts="/etc/hosts" in self._disks)
             await run_blocking(instance.id, self._write_command, live, volumes)
+
+    async def _start_resolver(self, live: ContainerHandle, *, has_own_hosts: bool) -> None:
+        def read() -> tuple[list[resolver.Address], list[str]]:
+            with root_of(live.running.init, self._instance.idmap) as root:
+                hosts = resolver.read(root, "/etc/hosts") if has_own_hosts else ""
+                return resolver.nameservers(resolver.read(root, "/etc/resolv.conf")), list(resolver.host_records(hosts))
+
+        servers, records = await run_blocking(self._instance.id, read)
+        first = network.first(msgspec.json.decode(self._paths.interfaces.read_bytes(), type=network.Interfaces))
+        with namespace_of(live.running.init, "net") as descriptor:  # Nothing of the image runs yet that could block it.
+            namespace = Namespace(Path(f"/proc/{os.getpid()}/fd/{descriptor}"))
+            await resolver.start(namespace, first, servers, records, self._paths.application)
 
     def _write_command(self, live: ContainerHandle, volumes: list[str]) -> None:
         config = self._instance.config

@@ -19,7 +19,7 @@ from lxdnode.drivers.devices.proxy.publishing import Publisher
 from lxdnode.drivers.network import leases
 from lxdnode.drivers.network.network import Network as Bridge
 from lxdnode.drivers.network.published_ports import Publication
-from lxdnode.drivers.oci.network import Interface, Interfaces
+from lxdnode.drivers.oci.network import Interface, Interfaces, first
 from lxdnode.node.instances.driver.device_setup import as_device_error
 from lxdnode.node.instances.lxc.handle import ContainerHandle
 from lxdnode.node.networks.overlays import Overlays
@@ -93,9 +93,8 @@ def _publication(project: str, device: Device, destination: _Destination) -> Pub
 def _destination(state: Path, view: View, instance: Expanded, live: ContainerHandle) -> _Destination:
     """Return the NIC with the container's default route, through which the replies leave. Blocks."""
     interfaces = msgspec.json.decode(live.paths.interfaces.read_bytes(), type=Interfaces)
-    first = min(interfaces, key=lambda name: interfaces[name].metric, default=None)
     for device, attached in live.attached_devices.items():
-        for nic in (part for part in attached.parts if isinstance(part, Nic) and part.name == first):
+        for nic in (part for part in attached.parts if isinstance(part, Nic) and part.name == first(interfaces)):
             port = ports_of(view, instance.id).get(device)
             if port and (overlay := view.get(NETWORKS, port.network)):
                 return _Destination(tuple(filter(None, (port.ipv4, port.ipv6))), overlay=overlay.number)

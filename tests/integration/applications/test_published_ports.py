@@ -174,7 +174,7 @@ def test_instances_reach_the_published_ports_of_their_host(site: Site, kind: int
 
 def test_instance_reaches_nothing_else_on_the_members(site: Site) -> None:
     other = next(member for member in site.cluster.members if member is not site.member)
-    uplinks = [Uplink(int(path.name)) for path in (site.member.directory / "overlays").iterdir()]
+    uplinks = [Uplink(int(path.name)) for path in (site.member.directory / "overlays").glob("[0-9]*")]
     forbidden = [(site.address, 8082), (site.address, 8443), (site.address, 7000), (host_of(other).address, 8081)]
     forbidden += [(one.published_address(4), 8081) for one in uplinks]
     forbidden += [(one.published_peer(4), port) for one in uplinks for port in (7000, 8081)]
@@ -228,20 +228,22 @@ def test_port_that_is_in_use_is_refused(site: Site) -> None:
 def test_two_addresses_have_the_same_port_until_the_devices_are_removed(site: Site) -> None:
     run(*host_of(site.member).enter, "ip", "address", "replace", f"{SECOND_ADDRESS}/32", "dev", "eth0")
     run(*site.outside.host.enter, "ip", "route", "replace", SECOND_ADDRESS, "via", site.address)
+    site.launch("twice", f"--network={site.network('old')}")
     published = {82: site.address, 83: SECOND_ADDRESS}
     for port, address in published.items():
         keys = (f"listen=udp:{address}:7777", f"connect=udp:0.0.0.0:{port}", "keep_source=ipv4")
         with open_socket(site.outside.namespace, address, UDP) as early:
             early.bind(("", 5556))
             early.sendto(b"soon", (address, 7777))
-        site.api.lxc("config", "device", "add", "shop-old", f"udp{port}", "proxy", *keys)
+        site.api.lxc("config", "device", "add", "twice", f"udp{port}", "proxy", *keys)
     for port, address in published.items():
-        with listen(site.namespace("old"), port, UDP) as listener:
+        with listen(namespace_of(site.api, "twice"), port, UDP) as listener:
             assert seen_source(listener, site.outside.namespace, address, 7777, 5556) == site.outside.host.address
-    site.api.lxc("config", "device", "remove", "shop-old", "udp82", "udp83")
+    site.api.lxc("config", "device", "remove", "twice", "udp82", "udp83")
     within(30, "the rules are gone", lambda: "7777" not in ruleset(site.member))
     with listen(host_namespace(site.member), 7777, UDP) as listener:
         assert seen_source(listener, site.outside.namespace, site.address, 7777, 5556)
+    site.api.lxc("delete", "--force", "twice")
 
 
 def test_application_on_a_bridge_sees_its_client(site: Site) -> None:

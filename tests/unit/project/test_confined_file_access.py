@@ -111,6 +111,8 @@ ALLOWED_CALLS = {
     "node/instances/lxc/checkpoints.py: open": "a descriptor of Root's",
     "node/instances/driver/handle.py: self.wait_status.read_text": _OWN,
     "node/instances/lxc/application.py: live.paths.interfaces.read_bytes": _OWN,
+    "node/instances/lxc/application.py: self._paths.interfaces.read_bytes": _OWN,
+    "node/instances/lxc/published_ports.py: live.paths.interfaces.read_bytes": _OWN,
     "node/instances/lxc/application.py: self._paths.stop_signal.write_text": _OWN,
     "node/instances/lxc/application.py: temporary.write_bytes": _OWN,
     "node/instances/lxc/handle.py: self.paths.main_process.read_bytes": _OWN,
