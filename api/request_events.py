@@ -53,7 +53,8 @@ class RequestEvent:
 _INSTANCE = "/1.0/instances/<name>"
 _LOG, _BACKUP, _METADATA = f"{_INSTANCE}/logs/<file>", f"{_INSTANCE}/backups/<backup>", f"{_INSTANCE}/metadata"
 _TEMPLATES = f"{_METADATA}/templates"
-_VOLUME_BACKUPS = "/1.0/storage-pools/<pool>/volumes/<type>/<name>/backups"
+_VOLUME = "/1.0/storage-pools/<pool>/volumes/<type>/<name>"
+_VOLUME_BACKUPS = f"{_VOLUME}/backups"
 _VOLUME_BACKUP = f"{_VOLUME_BACKUPS}/<backup>"
 _IMAGE, _OPERATION, _WARNING = "/1.0/images/<fingerprint>", "/1.0/operations/<id>", "/1.0/warnings/<uuid>"
 
@@ -66,6 +67,9 @@ REQUEST_EVENTS = {
     ("GET", f"{_INSTANCE}/directory"): RequestEvent("instance-file-retrieved", _INSTANCE, _path),
     ("POST", f"{_INSTANCE}/files"): RequestEvent("instance-file-pushed", _INSTANCE, _path),
     ("DELETE", f"{_INSTANCE}/files"): RequestEvent("instance-file-deleted", _INSTANCE, _path),
+    ("GET", f"{_VOLUME}/files"): RequestEvent("storage-volume-file-retrieved", _VOLUME, _path),
+    ("POST", f"{_VOLUME}/files"): RequestEvent("storage-volume-file-pushed", _VOLUME, _path),
+    ("DELETE", f"{_VOLUME}/files"): RequestEvent("storage-volume-file-deleted", _VOLUME, _path),
     ("GET", _LOG): RequestEvent("instance-log-retrieved", _LOG),
     ("DELETE", _LOG): RequestEvent("instance-log-deleted", _LOG),
     ("GET", _METADATA): RequestEvent("instance-metadata-retrieved", _METADATA),

@@ -62,7 +62,7 @@ T = TypeVar("T")
 async def stat_file(request: ApiRequest) -> Response:
     """Get the type, owner, mode, size and modification time of a file in an instance, as response headers."""
     instance = await find_instance_with_files(request)
-    path = _path(request)
+    path = requested_path(request)
     try:
         if remote := _guest_file(request, instance):
             status = await remote.status()
@@ -77,7 +77,7 @@ async def stat_file(request: ApiRequest) -> Response:
 async def read_file(request: ApiRequest) -> Response:
     """Get a file's contents, a symlink's target or a directory's entries from an instance."""
     instance = await find_instance_with_files(request)
-    path = _path(request)
+    path = requested_path(request)
     runner = request.services.instances.runner
     is_limited = has_memory_limit(live := runner.live(instance.id))
     content: list[str] | str | bytes | int | None
@@ -92,7 +92,7 @@ async def read_file(request: ApiRequest) -> Response:
         raise NotFound(with_remedy("Not Found", f"File '{path}' not found")) from None
     headers = _headers(status)
     if isinstance(content, list):
-        response = sync(_sanitize_names(content))
+        response = sync(sanitize_names(content))
         response.headers.extend(headers)
         return response
     name = quote(PurePosixPath(path).name)
@@ -108,14 +108,16 @@ async def read_file(request: ApiRequest) -> Response:
         chunks = GuestFile(runner, instance, path).stream(byte_range.first, byte_range.length)
         return byte_range.to_response(chunks, headers)
     guard = release_at_stop(request.services.node.jobs, instance.id, live, content)
-    return byte_range.to_response(_stream(instance.id, content, byte_range.first, byte_range.length, guard), headers)
+    return byte_range.to_response(
+        stream_content(instance.id, content, byte_range.first, byte_range.length, guard), headers
+    )
 
 
 @blueprint.api_route("GET", "/1.0/instances/<name>/directory", permission=Permission.FILES, response=Directory)
 async def list_directory(request: ApiRequest) -> Response:
     """List the directory `path` in an instance, with the type, size and modification time of each entry."""
     instance = await find_instance_with_files(request)
-    path = _path(request)
+    path = requested_path(request)
     try:
         if remote := _guest_file(request, instance):
             entries, total = await remote.entries(MAX_ENTRIES)
@@ -135,7 +137,7 @@ def _render_entry(entry: Entry) -> DirectoryEntry:
     return rendered
 
 
-def _sanitize_names(names: list[str]) -> list[str]:
+def sanitize_names(names: list[str]) -> list[str]:
     """Convert file names from a directory listing to valid UTF-8, and remove any resulting duplicates.
 
     Given a duplicate name, `lxc file pull -r` could create a symlink and then write through it on the client's machine.
@@ -208,7 +210,7 @@ def _open_descriptors(read: tuple[Status, object]) -> list[int]:
     return [read[1]] if isinstance(read[1], int) else []
 
 
-async def _stream(
+async def stream_content(
     instance: str, descriptor: int, first: int, size: int, guard: AbstractAsyncContextManager[None]
 ) -> AsyncIterator[bytes]:
     """Yield exactly `size` bytes of a file, starting at offset `first`, within `guard`, then close the descriptor.
@@ -238,7 +240,7 @@ async def write_file(request: ApiRequest) -> Response:
     header X-LXD-modify-perm lists. Under /1.0/containers they always apply.
     """
     instance = await find_instance_with_files(request)
-    path, attributes = _path(request), _attributes(request)
+    path, attributes = requested_path(request), requested_attributes(request)
     kind, write = request.headers.get("x-lxd-type", "") or "file", request.headers.get("x-lxd-write", "") or "overwrite"
     if write not in ("overwrite", "append"):
         raise Invalid(f"Bad file write mode: {write}")
@@ -272,14 +274,14 @@ async def write_file(request: ApiRequest) -> Response:
 def _guest_file(request: ApiRequest, instance: Expanded) -> GuestFile | None:
     """Return the requested file of a virtual machine, or None for a container."""
     runner = request.services.instances.runner
-    return GuestFile(runner, instance, _path(request)) if instance.type == VIRTUAL_MACHINE else None
+    return GuestFile(runner, instance, requested_path(request)) if instance.type == VIRTUAL_MACHINE else None
 
 
 async def _write_in_guest(request: ApiRequest, file: GuestFile, kind: str, mode: str) -> None:
     if kind == "file":
-        await file.write(_pieces(request.stream()), _attributes(request), _modified(request), mode)
+        await file.write(regrouped(request.stream()), requested_attributes(request), _modified(request), mode)
     elif kind == "directory":
-        await file.make_directory(_attributes(request), _modified(request))
+        await file.make_directory(requested_attributes(request), _modified(request))
     elif kind == "symlink":
         await file.make_symlink(await request.body())
     else:
@@ -291,14 +293,14 @@ def _effective(request: ApiRequest, root: Root, requested: Attributes, default_m
     modified = _modified(request)
     if request.is_legacy:
         return requested
-    if root.exists(_path(request)):
+    if root.exists(requested_path(request)):
         return modified
     return replace(requested, mode=default_mode) if requested.mode is None else requested
 
 
 def _make_symlink(request: ApiRequest, root: Root, target: str, attributes: Attributes) -> None:
     """Create a symlink, or raise FileExistsError if its path is taken. /1.0/containers ignores that."""
-    path = _path(request)
+    path = requested_path(request)
     root.make_symlink(path, target, attributes)
     if not request.is_legacy and (root.status(path).type != "symlink" or root.read_link(path) != target):
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
@@ -306,7 +308,7 @@ def _make_symlink(request: ApiRequest, root: Root, target: str, attributes: Attr
 
 async def _write(request: ApiRequest, instance: Expanded, path: str, attributes: Attributes, append: bool) -> None:
     """Stream the request body into a file in the instance. A small body needs only two worker thread calls."""
-    pieces = _pieces(request.stream())
+    pieces = regrouped(request.stream())
     first = await anext(pieces)
     runner = request.services.instances.runner
 
@@ -317,7 +319,7 @@ async def _write(request: ApiRequest, instance: Expanded, path: str, attributes:
         try:
             if has_memory_limit(live) and file_system_type(descriptor) in (TMPFS, RAMFS):
                 return descriptor, live
-            _write_all(descriptor, first)
+            write_all(descriptor, first)
         except OSError:
             os.close(descriptor)
             raise
@@ -330,12 +332,12 @@ async def _write(request: ApiRequest, instance: Expanded, path: str, attributes:
                 await write_to_memory(charged, descriptor, body)
             return
         async for piece in pieces:
-            await trio.to_thread.run_sync(_write_all, descriptor, piece, limiter=thread_limiter(instance.id))
+            await trio.to_thread.run_sync(write_all, descriptor, piece, limiter=thread_limiter(instance.id))
     finally:
         await close(instance.id, descriptor)
 
 
-async def _pieces(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+async def regrouped(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     """Regroup chunks into pieces of about 1 MiB. Always yields at least one piece, which may be empty."""
     piece = bytearray()
     async for chunk in chunks:
@@ -346,7 +348,8 @@ async def _pieces(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     yield bytes(piece)
 
 
-def _write_all(descriptor: int, data: bytes) -> None:
+def write_all(descriptor: int, data: bytes) -> None:
+    """Write to a file within its quota. This call blocks."""
     view = memoryview(data)
     with capabilities.suspended(capabilities.SYS_RESOURCE):
         while view:
@@ -357,7 +360,7 @@ def _write_all(descriptor: int, data: bytes) -> None:
 async def delete_file(request: ApiRequest) -> Response:
     """Delete a file, symlink or empty directory in an instance."""
     instance = await find_instance_with_files(request)
-    path = _path(request)
+    path = requested_path(request)
     check_write_persists(request.node, request.services.instances.runner, request.services.instances.lease, instance)
     try:
         if remote := _guest_file(request, instance):
@@ -406,14 +409,15 @@ async def _in_root(
     except OSError as error:
         if error.errno == errno.EROFS and request.services.instances.runner.live(instance.id) is None:
             remedy = "The volumes of a stopped container can only be read. Start the container to change their files"
-            raise NodeError(with_remedy(f"File '{_path(request)}': {error.strerror}", remedy)) from None
+            raise NodeError(with_remedy(f"File '{requested_path(request)}': {error.strerror}", remedy)) from None
         kind = Forbidden if isinstance(error, PermissionError) else NodeError
-        raise kind(f"File '{_path(request)}': {error.strerror}") from None
+        raise kind(f"File '{requested_path(request)}': {error.strerror}") from None
     except DriverError as error:
         raise NodeError(str(error)) from None
 
 
-def _path(request: ApiRequest) -> str:
+def requested_path(request: ApiRequest) -> str:
+    """Return the parameter `path`, or raise Invalid."""
     path = request.query.get("path", "")
     if not path:
         raise Invalid(with_remedy("Missing path argument", "Add ?path=PATH to the URL"))
@@ -429,7 +433,7 @@ def _headers(status: Status) -> dict[str, Any]:
     return {f"X-{client}-{name}": value for client in ("LXD", "Incus") for name, value in values.items()}
 
 
-def _attributes(request: ApiRequest) -> Attributes:
+def requested_attributes(request: ApiRequest) -> Attributes:
     """Parse the X-LXD-uid, X-LXD-gid and X-LXD-mode headers, ignoring values that are not numbers.
 
     The mode is octal only if it has a leading 0.
@@ -452,5 +456,5 @@ def _modified(request: ApiRequest) -> Attributes:
     names = request.headers.get("x-lxd-modify-perm", "").replace(",", " ").split()
     if not set(names) <= {"uid", "gid", "mode"}:
         raise Invalid("Invalid X-LXD-modify-perm header: expected a comma-separated list of uid, gid and mode")
-    requested = _attributes(request)
+    requested = requested_attributes(request)
     return Attributes(**{name: getattr(requested, name) for name in names})

@@ -1,4 +1,4 @@
-"""Response types for the directories of instances and backups."""
+"""Response types for the directories of instances and backups, and the files of volumes."""
 
 from datetime import datetime
 
@@ -29,3 +29,24 @@ class Directory(msgspec.Struct):
 
     entries: list[DirectoryEntry]
     total: int
+
+
+class VolumeFileStatus(msgspec.Struct):
+    """A file in a custom volume, with its owner as containers see it. `type` is file, directory, symlink or special.
+
+    Attributes:
+        version: Changes whenever the file does.
+        target: That of a symlink.
+        sha256: That of a regular file, if it was requested.
+        names: The entries of a directory, if they were requested.
+    """
+
+    type: str
+    uid: int
+    gid: int
+    mode: int
+    size: int
+    version: str
+    target: str = ""
+    sha256: str = ""
+    names: list[str] = []

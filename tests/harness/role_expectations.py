@@ -129,7 +129,8 @@ _RULES = [
     *_collection("networks", "networks"),
     *_collection("network-acls", "network_acls"),
     (f"POST {_VOLUMES}", "create storage_volumes"),
-    (f"GET {_VOLUMES}/.*/export", "edit storage_volumes"),
+    (f"GET {_VOLUMES}/.*/(export|files|file-status)", "edit storage_volumes"),
+    (rf"\w+ {_VOLUMES}/.*/files", "edit storage_volumes, access_files instances"),
     *_collection(f"{_VOLUMES}/x", "storage_volumes"),
     # The entry in the trash and the off-site backup are those of instances.
     (r"GET (trash|offsite-backups)/x", "view instances"),

@@ -100,6 +100,7 @@ ALLOWED_CALLS = {
     "drivers/storage/base_mounted.py: run": "mount and umount of a pool, and the top of a volume",
     "drivers/storage/fsutil.py: os.open": "a directory that goes, by one name below a descriptor, and never a link",
     "drivers/storage/snapshot_keys.py: open": "the time zone of the host",
+    "drivers/storage/volume_files.py: os.open": "a new file, or one that O_PATH has shown to be a regular file",
     "drivers/storage/zfs/backups.py: command.run": "datasets, which the kernel reads",
     "drivers/storage/zfs/backups.py: command.running": "a stream whose maker is trusted, which the kernel reads",
     "drivers/storage/zfs/cli.py: run": "datasets",
