@@ -7,7 +7,7 @@ import signal
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cache
@@ -160,13 +160,13 @@ class Client:
             return f'remote "{self.remote.name}" ({self.remote.address})'
         return f'remote "local" ({self.socket.parent} on {socket.gethostname()})'
 
-    def request(self, method: str, path: str, body: object = None) -> Any:
+    def request(self, method: str, path: str, body: object = None, headers: Mapping[str, str] | None = None) -> Any:
         """Send an API request and return the response's `metadata`.
 
-        For a background operation, wait for it and return its `metadata`. A `bytes` body is sent as is; any other body
-        is encoded as JSON.
+        For a background operation, wait for it and return its `metadata`. A body of `bytes`, or an iterator of them, is
+        sent as is; any other body is encoded as JSON.
         """
-        envelope = self._envelope(method, path, body)
+        envelope = self._envelope(method, path, body, headers)
         if envelope.get("type") == "async":
             return self.wait(envelope["operation"])
         return envelope.get("metadata")
@@ -180,16 +180,16 @@ class Client:
     def update(self, path: str, change: Callable[[Any], object]) -> None:
         """Replace an object with what `change` makes of it. This fails if someone else changes it in between."""
         current = self._envelope("GET", path, None)
-        self._envelope("PUT", path, change(current["metadata"]), current["etag"])
+        self._envelope("PUT", path, change(current["metadata"]), {"If-Match": current["etag"]})
 
-    def _envelope(self, method: str, path: str, body: object, if_match: str = "") -> Any:
+    def _envelope(self, method: str, path: str, body: object, headers: Mapping[str, str] | None = None) -> Any:
         """Return the decoded response, with its ETag under `etag`."""
         if method == "GET":
-            return self._decoded(method, path, body, if_match)
+            return self._decoded(method, path, body, headers)
         # Only the response names the operation that Ctrl-C must cancel.
         with _first_interrupt_delayed() as interrupted:
             try:
-                envelope = self._decoded(method, path, body, if_match)
+                envelope = self._decoded(method, path, body, headers)
             except ApiError as error:
                 if not interrupted.is_set():
                     raise
@@ -228,9 +228,11 @@ class Client:
             outcome = "The operation was cancelled"
         click.echo(escape_unprintable(outcome), err=True)
 
-    def _decoded(self, method: str, path: str, body: object, if_match: str = "") -> Any:
-        data = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
-        status, response, etag = self._exchange(method, path, data, [("If-Match", if_match)] if if_match else [])
+    def _decoded(self, method: str, path: str, body: object, headers: Mapping[str, str] | None = None) -> Any:
+        data = body if isinstance(body, bytes | Iterator) or body is None else json.dumps(body).encode()
+        status, response, etag = self._exchange(
+            method, path, data, [(name, value) for name, value in (headers or {}).items() if value]
+        )
         try:
             envelope = json.loads(response or b"{}")
         except json.JSONDecodeError as error:
@@ -269,11 +271,12 @@ class Client:
         return response
 
     def _exchange(
-        self, method: str, path: str, body: bytes | None, headers: list[tuple[str, str]]
+        self, method: str, path: str, body: bytes | Iterator[bytes] | None, headers: list[tuple[str, str]]
     ) -> tuple[int, bytes, str]:
         import httpcore  # Imported here, so that commands that send no request do not wait for it.
 
-        kind = "application/json" if body is None or body[:1] in (b"{", b"[") else "application/octet-stream"
+        is_json = body is None or (isinstance(body, bytes) and body[:1] in (b"{", b"["))
+        kind = "application/json" if is_json else "application/octet-stream"
         timeouts = dict.fromkeys(("connect", "read", "write"), self._timeout)
         try:
             if self._https:

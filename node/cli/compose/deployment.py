@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from ipaddress import ip_address
 from typing import Any
@@ -13,8 +14,23 @@ from lxdnode.drivers.oci.reference import Reference
 from lxdnode.node.cli import protect as protection
 from lxdnode.node.cli.arguments import report_change
 from lxdnode.node.cli.client import ApiError
-from lxdnode.node.cli.compose import executor, local_files, plan, selection
-from lxdnode.node.cli.compose.model import INACTIVE, RESUME, SERVICE, Options, Refused, Resumption, Site, Stack
+from lxdnode.node.cli.compose import executor, paths, plan, selection
+from lxdnode.node.cli.compose.copies import Copies
+from lxdnode.node.cli.compose.edits import Choice
+from lxdnode.node.cli.compose.files import Files
+from lxdnode.node.cli.compose.local_files import LocalFiles
+from lxdnode.node.cli.compose.model import (
+    INACTIVE,
+    OUTSIDE,
+    RESUME,
+    SERVICE,
+    Json,
+    Options,
+    Refused,
+    Resumption,
+    Site,
+    Stack,
+)
 from lxdnode.node.cli.compose.plan import Step
 from lxdnode.node.cli.compose.services import stop_services
 from lxdnode.node.cli.compose.target import Target, with_target
@@ -24,6 +40,19 @@ from lxdnode.node.cli.output import confirm, escape_unprintable, object_format_o
 volume_size_option = click.option(
     "--volume-size", default="", metavar="SIZE", help="The size of each new volume, such as 10GiB."
 )
+
+
+@dataclass(frozen=True)
+class PathOptions:
+    """The paths of the options `--bind`, `--no-bind`, `--keep-copy` and `--overwrite-copy`, as the user wrote them."""
+
+    bind: Sequence[str] = ()
+    no_bind: Sequence[str] = ()
+    keep: Sequence[str] = ()
+    overwrite: Sequence[str] = ()
+
+
+_NO_PATH_OPTIONS = PathOptions()
 
 
 class Survey:
@@ -48,6 +77,7 @@ class Survey:
         address: str | None = None,
         volume_size: str = "",
         remove_orphans: bool = False,
+        path_options: PathOptions = _NO_PATH_OPTIONS,
     ) -> None:
         project = target.project
         owner = project.owner
@@ -55,7 +85,16 @@ class Survey:
         self._project = project
         self._select = select
         self._remove_orphans = remove_orphans
+        inputs = _outside_inputs(files, owner.stack)
         self._document = files.load(owner.stack, services)
+        _fill_in_secrets(self._document, partial(files.variable, owner.stack))
+
+        def resolved(given: Sequence[str]) -> tuple[str, ...]:
+            return tuple(LocalFiles().resolve(str(files.directory / path)) for path in given)
+
+        choices: dict[str, Choice] = dict.fromkeys(resolved(path_options.overwrite), "overwrite")
+        choices |= dict.fromkeys(resolved(path_options.keep), "keep")
+        self._copies = Copies(project, str(files.directory), choices)
         if address is None:
             address = plan.present_address(owner, site, self._document["services"])
             address = address or plan.resumption(owner, site).address
@@ -74,12 +113,88 @@ class Survey:
             address=address,
             volume_size=volume_size,
             is_remote=bool(project.client.remote and not project.client.remote.socket),
+            inputs=inputs,
+            bind=resolved(path_options.bind),
+            no_bind=resolved(path_options.no_bind),
+            keep=resolved(path_options.keep),
         )
 
     def __call__(self, site: Site | None = None) -> tuple[Stack, Site, list[Step]]:
         site = site or self._project.observe()
-        stack = self._select(translate(self._document, self._options, site, local_files.LocalFiles()), site)
+        stack = self._select(translate(self._document, self._options, site, LocalFiles()), site)
+        stack = self._copies.compared(stack, site)
         return stack, site, plan.up(stack, site, remove_orphans=self._remove_orphans)
+
+    def show_notes(self, stack: Stack, site: Site) -> None:
+        """Print which local edits are not applied, and what the stack is about to use outside of its directory."""
+        for note in (*self._copies.notes, *_new_outside_uses(stack, site)):
+            _note(note)
+
+    def show_copies(self, stack: Stack) -> None:
+        """Print which paths of the project's directory are copies, and how files get there."""
+        directory = self._options.directory
+        contents = (volume.content for volume in stack.volumes.values() if volume.content)
+        copied = {content.path for content in contents if content.path and not content.owner}
+        if labels := ", ".join(
+            paths.label(path, directory) for path in sorted(copied) if paths.is_below(path, directory)
+        ):
+            _note(
+                f"the services have copies of {labels}, and what they write does not come back. To add or change a "
+                'file there, do so here and run "up" again. "up --bind PATH" mounts a path itself instead'
+            )
+
+    def approve(self, stack: Stack, site: Site, steps: Sequence[Step], yes: bool) -> None:
+        """Ask on a terminal if a plan deletes anything or uses more of the host. Then note the user's choices."""
+        client = self._project.client
+        comparisons = (volume.comparison for volume in stack.volumes.values() if volume.comparison)
+        deletes_files = any(edit.wanted is None for comparison in comparisons for edit in comparison.edits)
+        deletes_instance = any((step.action, step.kind) == ("delete", "instance") for step in steps)
+        if _new_outside_uses(stack, site):
+            question = f"Carry this out, and let the stack use these paths outside of {self._options.directory}?"
+            confirm(client, question, yes, is_routine=True)
+        elif deletes_instance or deletes_files or any(step.kind == "path" for step in steps):
+            confirm(client, f"Carry this out in project {stack.owner.project}?", yes, is_routine=True)
+        self._copies.save_records(stack)
+
+
+def _outside_inputs(files: Files, stack: str) -> tuple[str, ...]:
+    """Return the real paths of the files outside of the project's directory that Compose reads, such as `env_file`.
+
+    Those that the user has named are left out. Raises Refused before a file is read through a symlink that leads out.
+    """
+    directory = str(files.directory)
+    found = []
+    for path in (path for path in files.inputs(stack) if path not in files.paths):
+        try:
+            real = paths.resolve(str(path), directory, LocalFiles())
+        except ValueError as error:
+            raise Refused([f"{error}, in the file or with --env-file"]) from None
+        if not paths.is_below(real, directory) and path not in files.env_files:
+            found.append(real)
+    return tuple(found)
+
+
+def _fill_in_secrets(document: Json, variable: Callable[[str], str | None]) -> None:
+    """Give the secrets and configs with `environment` the value of their variable as `content`, if it is set."""
+    for section in ("secrets", "configs"):
+        for definition in filter(None, (document.get(section) or {}).values()):
+            if definition.get("environment") and (value := variable(definition["environment"])) is not None:
+                definition["content"] = value
+
+
+def _new_outside_uses(stack: Stack, site: Site) -> list[str]:
+    """Return a sentence for each use of a path outside of the project's directory that no instance has yet."""
+    instances = plan.owned_instances(stack.owner, site).values()
+    known = {use for instance in instances for use in json.loads(instance["config"].get(OUTSIDE) or "[]")}
+    users: dict[str, list[str]] = {}
+    for service in stack.services:
+        for use in json.loads(service.config.get(OUTSIDE, "[]")):
+            users.setdefault(use, []).append(service.name)
+    return [
+        f"the stack {use}, which is outside of its directory, for {', '.join(names)}"
+        for use, names in users.items()
+        if use not in known
+    ]
 
 
 @click.command()
@@ -88,6 +203,12 @@ class Survey:
 @volume_size_option
 @click.option("--remove-orphans", is_flag=True, help="Delete the instances of services that are not in the file.")
 @click.option("--no-deps", is_flag=True, help="Leave the services that SERVICES depend on as they are.")
+@click.option("--bind", multiple=True, metavar="PATH", help="From now on, mount this path itself instead of a copy.")
+@click.option("--no-bind", multiple=True, metavar="PATH", help="From now on, mount a copy of this path again.")
+@click.option("--keep-copy", multiple=True, metavar="PATH", help="Ignore the present local edits in this path.")
+@click.option(
+    "--overwrite-copy", multiple=True, metavar="PATH", help="Apply the local edits in this path, despite conflicts."
+)
 @click.option("--dry-run", is_flag=True, help="Only show the plan.")
 @click.option(
     "-d", "--detach", is_flag=True, expose_value=False, help="Accepted, because services always run detached."
@@ -102,6 +223,10 @@ def up(
     volume_size: str,
     remove_orphans: bool,
     no_deps: bool,
+    bind: tuple[str, ...],
+    no_bind: tuple[str, ...],
+    keep_copy: tuple[str, ...],
+    overwrite_copy: tuple[str, ...],
     dry_run: bool,
     yes: bool,
     services: tuple[str, ...],
@@ -109,7 +234,10 @@ def up(
     """Show what differs from the Compose file, change that, and start SERVICES or all in the background.
 
     Whatever is not supported is refused before anything is created. After a failure, repeat the command to continue.
+    A relative PATH starts in the directory of the Compose file.
     """
+    if services and (bind or no_bind):
+        raise click.UsageError("--bind and --no-bind apply to all services that mount the path. Name no services")
     project = target.project
     owner = project.owner
     site = project.observe()
@@ -126,18 +254,20 @@ def up(
         address=address,
         volume_size=volume_size,
         remove_orphans=remove_orphans,
+        path_options=PathOptions(bind, no_bind, keep_copy, overwrite_copy),
     )
     stack, site, steps = survey(site)
-    _check_copies(stack, site)
     orphans = () if remove_orphans else plan.orphans(stack, site)
     for note in (*stack.notes, *(f"{name} is not in the file. --remove-orphans deletes it" for name in orphans)):
         _note(note)
+    survey.show_copies(stack)
+    survey.show_notes(stack, site)
     unprotects = was_protected and not stack.wants_protection
     first = [f"unprotect stack {owner.stack}"] if unprotects else []
     last = [f"protect stack {owner.stack}"] if stack.wants_protection and not was_protected else []
     _show_plan([*first, *steps, *last])
-    if not dry_run and any((step.action, step.kind) == ("delete", "instance") for step in steps):
-        confirm(project.client, f"Carry this out in project {owner.project}?", yes, is_routine=True)
+    if not dry_run:
+        survey.approve(stack, site, steps, yes)
     if unprotects and not dry_run:  # First, because the file may now ask for what cannot fail over.
         protection.switch_off(project.client, owner.project, min(plan.owned_instances(owner, site)))
     if steps and not dry_run:
@@ -159,18 +289,6 @@ def up(
 
 def _note(text: str) -> None:
     click.echo(escape_unprintable(f"Note: {text}"))
-
-
-def _check_copies(stack: Stack, site: Site) -> None:
-    problems = []
-    for name, volume in stack.volumes.items():
-        try:
-            if volume.content and name not in site.volumes and local_files.size(volume.content) > local_files.MAX_SIZE:
-                problems.append(f"{volume.content.path} has more than 1 GiB. Use a named volume, and copy it there")
-        except OSError as error:
-            problems.append(str(error))
-    if problems:
-        raise Refused(problems)
 
 
 def _show_plan(steps: Sequence[Step | str]) -> None:

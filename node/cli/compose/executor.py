@@ -1,6 +1,5 @@
 """Carry out the steps of a plan."""
 
-import tempfile
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -10,9 +9,8 @@ from pathlib import Path
 import click
 
 from lxdnode.node.cli.client import ApiError
-from lxdnode.node.cli.compose import local_files, plan
-from lxdnode.node.cli.compose.local_files import Content
-from lxdnode.node.cli.compose.model import IMAGE, PENDING, PULLED, Json, Service, Site, Stack
+from lxdnode.node.cli.compose import copies, plan
+from lxdnode.node.cli.compose.model import IMAGE, PENDING, PULLED, Json, Service, Site, Stack, Volume
 from lxdnode.node.cli.compose.plan import Step
 from lxdnode.node.cli.compose.project import POLL_INTERVAL, Project, while_busy
 from lxdnode.node.cli.oci_images import image_source
@@ -115,8 +113,15 @@ class Executor:
             pull(self._project, site, step.name, [one.instance for one in stack.services if one.image == step.name])
         elif step.kind == "network":
             self._network(stack.networks[step.name], site, step)
+        elif step.action == "bind":
+            self._create_volume(stack.bound[step.name], site.member)
+        elif step.action == "unbind":
+            delete(self._project, site, Step("delete", "volume", stack.unbound[step.name]))
+        elif (step.action, step.kind) == ("create", "volume"):
+            user = next(service for service in stack.services if step.name in service.volumes)
+            self._create_volume(stack.volumes[step.name], site.member and site.instances[user.instance]["location"])
         elif step.kind == "volume":
-            self._create_volume(stack, site, step.name)
+            self._apply_edits(stack, site, stack.volumes[step.name])
         elif step.kind == "forward":
             self._forward(dict(stack.forward or {}), step)
         else:
@@ -151,21 +156,20 @@ class Executor:
         else:
             self._client.request("PATCH", self._project.url(*path, step.name), forward)
 
-    def _create_volume(self, stack: Stack, site: Site, name: str) -> None:
-        volume = stack.volumes[name]
-        user = next(service for service in stack.services if name in service.volumes)
-        body: object = {"name": name, "config": volume.config}
-        if volume.content:
-            body = local_files.pack(volume.content, name, volume.config)
-        elif volume.text:
-            with tempfile.TemporaryDirectory() as directory:
-                path = Path(directory, local_files.FILE)
-                path.write_text(volume.text)
-                body = local_files.pack(Content(str(path), (0, 0, 0o644)), name, volume.config)
-        member = site.member and site.instances[user.instance]["location"]
+    def _create_volume(self, volume: Volume, member: str) -> None:
         url = self._project.url("storage-pools", volume.pool, "volumes", "custom", target=member)
-        with progress(f"Creating {name}"):
-            self._client.request("POST", url, body)
+        if volume.content:
+            copies.create(self._project, url, volume, volume.content)
+        else:
+            self._client.request("POST", url, {"name": volume.name, "config": volume.config})
+
+    def _apply_edits(self, stack: Stack, site: Site, volume: Volume) -> None:
+        """Write local edits to a copy. Its services run on, and are restarted by a later step or a later `up`."""
+        for name, instance in plan.owned_instances(stack.owner, site).items():
+            if plan.sees_edits(volume, instance["devices"]):
+                while_busy(partial(self._project.set_keys, name, {PENDING: "true"}))
+        devices = (instance["devices"] for instance in site.instances.values())
+        copies.apply(self._project, volume, {path for one in devices for path in plan.mounted_paths(volume.name, one)})
 
     def _create_instance(self, stack: Stack, site: Site, service: Service) -> Json:
         _create_host_paths(service)
@@ -223,7 +227,7 @@ class Executor:
         elif site.instances[service.instance]["status"] != "Stopped":
             self.await_dependencies(stack, service)
         body = plan.patch(service, self._project.get("instances", service.instance))
-        keys = {IMAGE: service.image, PULLED: ""} | ({PENDING: "true"} if service.is_job else {})
+        keys = {IMAGE: service.image, PULLED: ""} | {PENDING: "true" if service.is_job else ""}
         body["config"] |= keys
         body["fingerprint"] = image["fingerprint"]
         url = self._project.url("instances", service.instance, "update")
@@ -240,6 +244,9 @@ class Executor:
 
     def _start(self, stack: Stack, service: Service) -> None:
         self.await_dependencies(stack, service)
+        instance = self._project.get("instances", service.instance)
+        if PENDING in instance["config"] and instance["status"] == "Stopped" and not service.is_job:
+            while_busy(partial(self._project.set_keys, service.instance, {PENDING: ""}))
         self._project.start(service.instance)
         if service.is_job:
             with progress(f"Waiting until {service.name} has completed"):

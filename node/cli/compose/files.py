@@ -73,6 +73,12 @@ class Files:
             click.echo(f"Warning: the variable {variable} is not set, so it is empty", err=True)
         return document | {INACTIVE: sorted(set(names) - document["services"].keys())}
 
+    def variable(self, stack: str, name: str) -> str | None:
+        """Return a variable as the Compose files see it, or None if it is not set."""
+        is_valid = re.fullmatch("[A-Za-z_][A-Za-z0-9_]*", name)
+        text = self._reader(stack).expand(f"${{{name}+=}}${{{name}-}}") if is_valid else ""
+        return text[1:] if text else os.environ.get(name)
+
     def _reader(self, stack: str) -> Reader:
         return Reader(Program.find(), stack, self.directory, self.env_files)
 

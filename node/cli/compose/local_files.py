@@ -4,28 +4,51 @@ The import of a backup creates a volume with its keys and all of its files, or n
 complete, and an interrupted `up` needs no record of how far it has copied.
 """
 
+import fcntl
 import hashlib
 import io
 import json
 import os
+import socket
+import stat
 import tarfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
+from lxdnode.node.cli.compose import edits
+from lxdnode.node.cli.compose.edits import Entry
+
 FILE = "file"
-"""The name of a single file in its volume."""
-MAX_SIZE = 1 << 30
-"""Bytes in one copy, which is built in memory."""
+"""The name of a single file in the volume of a read-only copy."""
+FILES = "files"
+"""The name of the file or directory in the volume of a writable copy. Services mount only this part."""
+RECORD = "copied.json"
+"""The name of the record in the volume of a writable copy."""
+_CHUNK = 2**20
+_MAX_HASHED = 2**20
+"""A larger file of a read-only copy counts as changed if its time has, because reading it would slow down each `up`."""
+_FS_IOC_GETVERSION = 0x80087601
+_KINDS = {stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: "symlink"}
 
 
 @dataclass(frozen=True)
 class Content:
-    """The local file or directory at `path`. `owner` is the (UID, GID, mode) that replace those of a secret."""
+    """What a volume is filled with: the local file or directory at a real `path`, or else one file with `text`.
 
-    path: str
+    Attributes:
+        owner: The (UID, GID, mode) that replace those of a secret, and those of a file with `text`.
+        excluded: The directories within `path` whose files are left out, as relative paths.
+        origin: Identifies the project's directory if the copy is writable, and is "" if it is not.
+    """
+
+    path: str = ""
     owner: tuple[int, int, int] | None = None
+    text: str = ""
+    excluded: tuple[str, ...] = ()
+    origin: str = ""
 
 
 class LocalFiles:
@@ -47,63 +70,164 @@ class LocalFiles:
         """Return a text that changes with the content. It becomes part of a volume's name."""
         return _version(content)
 
+    def identity(self, directory: str) -> str:
+        """Return a text that tells a directory from other checkouts, including a later one at the same path."""
+        descriptor = os.open(directory, os.O_RDONLY)
+        try:
+            generation = b""
+            with suppress(OSError):  # ext4 and XFS reuse the numbers of inodes, but count that.
+                generation = fcntl.ioctl(descriptor, _FS_IOC_GETVERSION, bytes(8))
+            parts = (socket.gethostname(), os.fstat(descriptor).st_ino, generation)
+        finally:
+            os.close(descriptor)
+        return hashlib.sha256(repr(parts).encode()).hexdigest()[:12]
+
 
 @cache
 def _version(content: Content) -> str:
     digest = hashlib.sha256(repr(content.owner).encode())
-    for name, path in _walk(content):
-        status = path.lstat()
-        digest.update(repr((name, status.st_mode, status.st_uid, status.st_gid, status.st_size)).encode())
-        if content.owner:  # With a digest of its text, whoever lists the volumes could guess a password.
-            digest.update(str(status.st_mtime_ns).encode())
-        elif path.is_symlink():
-            digest.update(os.fsencode(path.readlink()))
-        elif path.is_file():
-            with path.open("rb") as file:
-                digest.update(hashlib.file_digest(file, "sha256").digest())
+    if not content.path:  # Slowly, because whoever lists the volumes could otherwise try many passwords.
+        return hashlib.scrypt(os.fsencode(content.text), salt=digest.digest(), n=2**14, r=8, p=1).hex()
+    for name, path, status in _walk(content):
+        size = 0 if stat.S_ISDIR(status.st_mode) else status.st_size
+        digest.update(repr((name, status.st_mode, status.st_uid, status.st_gid, size)).encode())
+        # With a digest of a secret's text, whoever lists the volumes could guess a password.
+        is_timed = content.owner or size > _MAX_HASHED
+        digest.update(os.fsencode(str(status.st_mtime_ns) if is_timed else _summary(path, status)))
     return digest.hexdigest()
 
 
-def _walk(content: Content) -> Iterator[tuple[str, Path]]:
-    """Yield the name in the volume and the path of each directory, regular file and symlink, parents first."""
-    top = Path(content.path).resolve()
-    entries = [("" if top.is_dir() else f"/{FILE}", top)]
+def _walk(content: Content) -> Iterator[tuple[str, str, os.stat_result]]:
+    """Yield the relative path, full path and status of each directory, regular file and symlink, parents first."""
+    entries = [("", content.path)] if os.path.lexists(content.path) else []
     for name, path in entries:
-        if path.is_symlink() or path.is_file():
-            yield name, path
-        elif path.is_dir():
-            yield name, path
-            entries.extend((f"{name}/{child.name}", child) for child in sorted(path.iterdir()))
+        status = os.lstat(path)
+        if stat.S_IFMT(status.st_mode) in _KINDS:
+            yield name, path, status
+        if stat.S_ISDIR(status.st_mode) and name not in content.excluded:
+            children = sorted(child.name for child in Path(path).iterdir())
+            entries.extend((edits.join(name, child), f"{path}/{child}") for child in children)
+
+
+def _summary(path: str, status: os.stat_result) -> str:
+    """Return the SHA-256 of a regular file, the target of a symlink, or "" for a directory."""
+    if stat.S_ISREG(status.st_mode):
+        with _open(path) as file:
+            return hashlib.file_digest(file, "sha256").hexdigest()
+    return os.readlink(path) if stat.S_ISLNK(status.st_mode) else ""  # noqa: PTH115 - a Path would drop "./"
+
+
+def _open(path: str) -> io.FileIO:
+    return io.FileIO(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK))
+
+
+def _entry(content: Content, status: os.stat_result, summary: str = "") -> Entry:
+    kind = _KINDS[stat.S_IFMT(status.st_mode)]
+    size = status.st_size if kind == "file" else 0
+    stamp = "" if kind == "directory" else f"{status.st_mtime_ns:x}-{status.st_ctime_ns:x}"
+    return Entry(kind, summary, size, status.st_uid, status.st_gid, status.st_mode & 0o777, stamp, content.origin)
+
+
+def scan(content: Content, record: Mapping[str, Entry]) -> dict[str, Entry]:
+    """Return the local files of a writable copy by relative path. Only those that `record` does not know are read."""
+    found = {}
+    for name, path, status in _walk(content):
+        known = record.get(name)
+        is_known = known is not None and known == _entry(content, status, known.content)
+        found[name] = known if known and is_known else _entry(content, status, _summary(path, status))
+    return found
 
 
 def size(content: Content) -> int:
-    """Return the bytes of all files."""
-    return sum(path.lstat().st_size for _name, path in _walk(content))
+    """Return the bytes of all regular files. Raises OSError if one of them cannot be read."""
+    total = 0
+    for _name, path, status in _walk(content):
+        if stat.S_ISREG(status.st_mode):
+            _open(path).close()
+            total += status.st_size
+    return total
 
 
-def pack(content: Content, volume: str, config: Mapping[str, str]) -> bytes:
-    """Return the backup tarball of a volume with this content, name and configuration."""
+def read(path: str, size: int, seen: Callable[[bytes], object]) -> Iterator[bytes]:
+    """Yield the first `size` bytes of a regular file, and pass each part to `seen` too."""
+    with _open(path) as file:
+        while size:
+            part = file.read(min(size, _CHUNK))
+            if not part:
+                raise OSError(f"{path} has changed while it was being copied")
+            size -= len(part)
+            seen(part)
+            yield part
+
+
+def pack(content: Content, volume: str, config: Mapping[str, str], count: Callable[[int], None]) -> Iterator[bytes]:
+    """Yield the backup tarball of a volume with this content, name and configuration, in parts of about 1 MiB.
+
+    Args:
+        count: Gets the number of bytes whenever a part of a local file has been read.
+    """
     index = {"name": volume, "type": "custom", "backend": "dir", "config": {"volume": {"config": dict(config)}}}
-    text = json.dumps(index).encode()
-    buffer = io.BytesIO()
-    with tarfile.open(fileobj=buffer, mode="w") as archive:
-        info = tarfile.TarInfo("backup/index.yaml")
-        info.size = len(text)
-        archive.addfile(info, io.BytesIO(text))
-        if not Path(content.path).is_dir():
-            info = tarfile.TarInfo("backup/volume")
-            info.type = tarfile.DIRTYPE
-            info.mode = 0o755
-            archive.addfile(info)
-        for name, path in _walk(content):
-            info = archive.gettarinfo(path, f"backup/volume{name}")
-            info.uname = ""
-            info.gname = ""
-            if content.owner:
-                info.uid, info.gid, info.mode = content.owner
-            if info.isreg():
-                with path.open("rb") as file:
-                    archive.addfile(info, file)
-            else:
-                archive.addfile(info)
-    return buffer.getvalue()
+    buffer = bytearray(_member("backup/index.yaml", json.dumps(index).encode(), (0, 0, 0o644)))
+    for part in _pack_volume(content, count):
+        buffer += part
+        if len(buffer) >= _CHUNK:
+            yield bytes(buffer)
+            buffer.clear()
+    yield bytes(buffer) + bytes(2 * tarfile.BLOCKSIZE)
+
+
+def _pack_volume(content: Content, count: Callable[[int], None]) -> Iterator[bytes]:
+    top = "backup/volume"
+    if content.origin or not (content.path and Path(content.path).is_dir()):
+        yield _member(top, None, (0, 0, 0o755))
+        top += f"/{FILES if content.origin else FILE}"
+    if not content.path:
+        yield _member(top, os.fsencode(content.text), content.owner or (0, 0, 0o644))
+        return
+    record = dict[str, Entry]()
+    yield from _pack_files(content, top, record, count)
+    if content.origin and not record:
+        yield _member(top, None, (0, 0, 0o755))
+        record[""] = edits.CREATED_DIRECTORY
+    if content.origin:
+        yield _member(f"backup/volume/{RECORD}", edits.encode(record), (0, 0, 0o600))
+
+
+def _pack_files(content: Content, top: str, record: dict[str, Entry], count: Callable[[int], None]) -> Iterator[bytes]:
+    """Yield the members for the local files, and add what was sent to `record`."""
+    inodes: dict[tuple[int, int], str] = {}
+    for name, path, status in _walk(content):
+        info = tarfile.TarInfo(f"{top}/{name}".rstrip("/"))
+        info.uid, info.gid, info.mode = content.owner or (status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode))
+        info.mtime = int(status.st_mtime)
+        first = inodes.setdefault((status.st_dev, status.st_ino), name) if status.st_nlink > 1 else name
+        if not stat.S_ISREG(status.st_mode):
+            summary = _summary(path, status)
+            info.type = tarfile.SYMTYPE if summary else tarfile.DIRTYPE
+            info.linkname = summary
+            yield info.tobuf()
+        elif first != name:
+            summary = record[first].content
+            info.type = tarfile.LNKTYPE
+            info.linkname = f"{top}/{first}"
+            yield info.tobuf()
+            count(status.st_size)
+        else:
+            info.size = status.st_size
+            yield info.tobuf()
+            digest = hashlib.sha256()
+            for part in read(path, info.size, digest.update):
+                count(len(part))
+                yield part
+            yield bytes(-info.size % tarfile.BLOCKSIZE)
+            summary = digest.hexdigest()
+        record[name] = _entry(content, status, summary)
+
+
+def _member(name: str, data: bytes | None, owner: tuple[int, int, int]) -> bytes:
+    """Return the member of a tarball for a file with some data, or for a directory."""
+    info = tarfile.TarInfo(name)
+    info.uid, info.gid, info.mode = owner
+    info.type = tarfile.DIRTYPE if data is None else tarfile.REGTYPE
+    info.size = len(data or b"")
+    return info.tobuf() + (data or b"") + bytes(-info.size % tarfile.BLOCKSIZE)

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from lxdnode.drivers.config import is_true
 from lxdnode.node.cli.application_spec import Devices
 from lxdnode.node.cli.client import ApiError
+from lxdnode.node.cli.compose.edits import Comparison
 from lxdnode.node.cli.compose.local_files import Content
 
 Json = dict[str, Any]
@@ -27,7 +28,10 @@ KEYS = "user.compose.keys"
 DEVICES = "user.compose.devices"
 """The keys and the devices that come from the file, as JSON lists. Any others are the user's, and are kept."""
 PENDING = "user.compose.pending"
-"""Set on a job that has not completed since it was changed, so that its exit status may be that of an older version."""
+"""Set on a job that has not completed since it was changed, so that its exit status may be that of an older version.
+
+Also set on another service that has not been restarted since files that it mounts were edited.
+"""
 GRACE = "user.compose.stop_grace_period"
 """The seconds that a service gets to stop before it is killed."""
 ADDRESS = "user.compose.address"
@@ -38,6 +42,12 @@ COPY = "user.compose.copy"
 """Set on a volume that is a read-only copy of local files, and so holds no data of its own."""
 SOURCE = "user.compose.source"
 """The path that the volume of a writable bind mount was copied from, relative to the directory of the Compose file."""
+ORIGINAL = "user.compose.original"
+"""The same as an absolute path, which is stale from then on even if the Compose file moves away."""
+BOUND = "user.compose.bound"
+"""A path from `up --bind`, relative like SOURCE. The key is on an empty volume, because only volumes outlast `down`."""
+OUTSIDE = "user.compose.outside"
+"""What a service uses outside of the project's directory, as a JSON list. `up` does not ask for these again."""
 
 _REFERENCE = "oci.reference"
 INACTIVE = "x-inactive-services"
@@ -157,6 +167,12 @@ class Options:
     """The options of `up`. `directory` is that of the Compose file, and `address` an external address or "".
 
     With `is_remote`, the command does not run on the member, and so sees other files than that has.
+
+    Attributes:
+        inputs: The real paths of the files outside of `directory` that were read with the Compose file.
+        bind: The real paths that are to be mounted themselves from now on.
+        no_bind: Those that are to be copies again.
+        keep: Those whose copies win over the local files.
     """
 
     owner: Owner
@@ -165,17 +181,24 @@ class Options:
     address: str = ""
     volume_size: str = ""
     is_remote: bool = False
+    inputs: tuple[str, ...] = ()
+    bind: tuple[str, ...] = ()
+    no_bind: tuple[str, ...] = ()
+    keep: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
 class Volume:
-    """A custom volume, which is created empty or with `content`, or with one file that has `text`."""
+    """A custom volume, which is created empty or with `content`.
+
+    An existing writable copy has a `comparison` if the local files are not those in its record.
+    """
 
     name: str
     pool: str
     config: dict[str, str]
     content: Content | None = None
-    text: str = ""
+    comparison: Comparison | None = None
 
 
 class Dependency(NamedTuple):
@@ -227,6 +250,8 @@ class Stack:
         inactive: The instance names of the services that are left as they are: those of inactive profiles, and those
             that the command has not named.
         wants_protection: The stack is to be protected, or to stay so.
+        bound: The volume that remembers each path that is mounted because of `--bind`, by real path.
+        unbound: The names of such volumes whose paths are to be copies again, by real path.
     """
 
     owner: Owner
@@ -237,3 +262,5 @@ class Stack:
     notes: tuple[str, ...]
     inactive: frozenset[str] = frozenset()
     wants_protection: bool = False
+    bound: dict[str, Volume] = field(default_factory=dict)
+    unbound: dict[str, str] = field(default_factory=dict)

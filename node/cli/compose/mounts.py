@@ -1,33 +1,53 @@
 """Translate the volumes, bind mounts, secrets and configs of a Compose document into custom volumes and disks."""
 
 import json
+import os
 import re
+from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import PurePosixPath
 
 from lxdnode.node.cli import application_spec
 from lxdnode.node.cli.application_spec import Devices, Tmpfs
-from lxdnode.node.cli.compose import settings
+from lxdnode.node.cli.compose import paths, settings
 from lxdnode.node.cli.compose.findings import Findings
-from lxdnode.node.cli.compose.local_files import FILE, Content, LocalFiles
-from lxdnode.node.cli.compose.model import COPY, DEVICES, SERVICE, SOURCE, Json, Options, Site, Volume, digest
+from lxdnode.node.cli.compose.local_files import FILE, FILES, Content, LocalFiles
+from lxdnode.node.cli.compose.model import (
+    BOUND,
+    COPY,
+    DEVICES,
+    ORIGINAL,
+    OUTSIDE,
+    SERVICE,
+    SOURCE,
+    Json,
+    Options,
+    Site,
+    Volume,
+    digest,
+)
 
 Mount = application_spec.Volume | Tmpfs
 
 _TIME_ZONE = ("/etc/localtime", "/etc/timezone")
 """Files that are often mounted without `ro`, although nothing writes to them."""
+_HOST_DISK = "host-"
 _KERNEL_PATHS = ("/dev", "/proc", "/run", "/sys", "/var/run", "/var/lib/docker")
 
 
-def _is_below(path: str, parent: str) -> bool:
-    return PurePosixPath(path).is_relative_to(parent)
-
-
 def _is_of_kernel(path: str) -> bool:
-    return path == "/" or any(_is_below(path, parent) for parent in _KERNEL_PATHS)
+    return path == "/" or _is_in_any(path, _KERNEL_PATHS)
+
+
+def _is_in_any(path: str, parents: Iterable[str]) -> bool:
+    return any(paths.is_below(path, parent) for parent in parents)
 
 
 class Mounts:
-    """Translates the mounts of each service, and collects the `volumes` that they need, by name."""
+    """Translates the mounts of each service, and collects the `volumes` that they need, by name.
+
+    `bound` and `unbound` are as in `Stack`.
+    """
 
     def __init__(self, document: Json, options: Options, site: Site, files: LocalFiles, findings: Findings) -> None:
         self._services: dict[str, Json] = document["services"]
@@ -37,19 +57,100 @@ class Mounts:
         self._files = files
         self._findings = findings
         self.volumes: dict[str, Volume] = {}
+        self._outside: dict[str, set[str]] = {name: set() for name in self._services}
         self._entries = {name: self._read_mounts(name) for name in self._services}
-        self._copied = {
-            str(PurePosixPath(options.directory, one["config"][SOURCE])): name
-            for name, one in site.volumes.items()
-            if self._owner.owns(one) and SOURCE in one["config"]
-        }
+        self._binds = [entry for entries in self._entries.values() for entry in entries if entry["type"] == "bind"]
+        self._copied = self._recorded(SOURCE)
+        self.bound: dict[str, Volume] = {}
+        self.unbound: dict[str, str] = {}
+        self._choose_bound_paths()
+        self._undo_binds()
 
     def _read_mounts(self, name: str) -> list[Json]:
+        """Return a service's mounts in the long syntax. A bind mount also has the `real` path of its source."""
         entries = []
         for entry in self._services[name].get("volumes") or ():
             with self._findings.at(name, "volumes"):
-                entries.append(settings.mount(entry))
+                mount = settings.mount(entry)
+                if mount["type"] == "bind":
+                    mount = mount | {"real": self._resolve(mount["source"])}
+                entries.append(mount)
         return entries
+
+    def _resolve(self, path: str) -> str:
+        return paths.resolve(path, self._options.directory, self._files)
+
+    def _is_local(self, path: str) -> bool:
+        return paths.is_below(path, self._options.directory)
+
+    def _label(self, path: str) -> str:
+        return paths.label(path, self._options.directory)
+
+    def _recorded(self, key: str) -> dict[str, str]:
+        """Return the names of the stack's volumes that have a path in a key, by where that path leads now."""
+        return {
+            self._files.resolve(str(PurePosixPath(self._options.directory, volume["config"][key]))): name
+            for name, volume in sorted(self._site.volumes.items())
+            if self._owner.owns(volume) and key in volume["config"]
+        }
+
+    def _host_paths(self) -> list[tuple[str, str]]:
+        """Return the paths of the host that the stack's instances have from the file, each with its service."""
+        return [
+            (device["source"], instance["config"].get(SERVICE, name))
+            for name, instance in self._site.instances.items()
+            if self._owner.owns(instance)
+            for key, device in instance["devices"].items()
+            if key.startswith(_HOST_DISK) and key in json.loads(instance["config"].get(DEVICES) or "[]")
+        ]
+
+    def _choose_bound_paths(self) -> None:
+        """Fill `bound`. The instances count too, because a restored stack lacks the volumes that remember `--bind`."""
+        remembered = self._recorded(BOUND)
+        earlier = {*remembered, *(path for path, _service in self._host_paths() if self._is_local(path))}
+        sources = {entry["real"] for entry in self._binds}
+        for path in set(self._options.bind) - sources:
+            self._findings.problems.append(f"--bind: no service mounts {path}. Name the source of a bind mount")
+        for path in set(self._options.no_bind) - sources - earlier:
+            self._findings.problems.append(f"--no-bind: no service mounts {path}. Name the source of a bind mount")
+        chosen = {path for path in earlier if not _is_in_any(path, self._options.no_bind)}.union(self._options.bind)
+        for path in self._options.no_bind:
+            for parent in (parent for parent in chosen if paths.is_below(path, parent)):
+                self._findings.problems.append(f"--no-bind: {path} is a part of {parent}. Name that path instead")
+        for path in sorted(chosen):
+            if _is_in_any(path, self.bound) or not any(paths.is_below(source, path) for source in sources):
+                continue
+            relative = paths.relative(path, self._options.directory)
+            name = remembered.get(path) or self._derived_name(f"bind-{relative}", BOUND, relative)
+            self.bound[path] = self._volume(name, {BOUND: relative})
+            for copied, volume in self._copied.items() if path not in earlier else ():
+                if paths.is_below(copied, path) or paths.is_below(path, copied):
+                    self._findings.notes.append(
+                        f'{path} lacks what services have written to its copy. That stays in the volume "{volume}"'
+                    )
+
+    def _undo_binds(self) -> None:
+        """Fill `unbound`. The copy from before `--bind` is stale, and so is used again only on request."""
+        for path, name in self._recorded(BOUND).items():
+            if _is_in_any(path, self._options.no_bind):
+                self.unbound[path] = name
+        for path, volume in self._copied.items():
+            if _is_in_any(path, self.unbound) and not _is_in_any(path, self._options.keep):
+                self._findings.problems.append(
+                    f'--no-bind: the volume "{volume}" has the copy of {path} from before --bind. For a new copy, run '
+                    f'"lxc storage volume delete {self._pool(volume)} {volume}". '
+                    f"To use the old one, add --keep-copy {self._label(path)}"
+                )
+        for path, service in self._host_paths():
+            if _is_in_any(path, self._options.no_bind) and service not in self._services:
+                self._findings.problems.append(
+                    f"--no-bind: {service} would still mount {path}. Add its --profile, or delete its instance first"
+                )
+
+    def outside_key(self, name: str) -> dict[str, str]:
+        """Return the key for what a service uses outside of the project's directory. Call `of_service` first."""
+        uses = self._outside[name].union(f"reads {path}" for path in self._options.inputs)
+        return {OUTSIDE: json.dumps(sorted(uses))} if uses else {}
 
     def of_service(self, name: str, image: str, hosts: str) -> tuple[list[Mount], Devices]:
         """Return the volumes and tmpfs of a service, and its disk devices for paths of the host.
@@ -65,7 +166,7 @@ class Mounts:
             with self._findings.at(name, "volumes"):
                 mount = self._mount(name, entry)
                 if isinstance(mount, dict):
-                    host_disks[f"host-{digest(mount['path'])}"] = mount
+                    host_disks[f"{_HOST_DISK}{digest(mount['path'])}"] = mount
                 else:
                     mounts.append(mount)
         for text in settings.listed(service.get("tmpfs")):
@@ -76,15 +177,15 @@ class Mounts:
                 with self._findings.at(name, section):
                     mounts.append(self._secret(name, section, parent, entry))
         if hosts:
-            mounts.append(self._copy(name, "/etc/hosts", digest(hosts), text=hosts))
-        paths = [mount.path for mount in mounts] + [disk["path"] for disk in host_disks.values()]
-        paths += self._added_paths(name)
+            mounts.append(self._copy(name, "/etc/hosts", Content(text=hosts), digest(hosts)))
+        targets = [mount.path for mount in mounts] + [disk["path"] for disk in host_disks.values()]
+        targets += self._added_paths(name)
         for path in self._image_volumes(name, image):
             # A new mount above the path must not take the place of the data that is there.
             has_data = self._anonymous_name(name, path) in self._site.volumes
-            if path not in paths and (has_data or not any(_is_below(path, parent) for parent in paths)):
+            if path not in targets and (has_data or not _is_in_any(path, targets)):
                 mounts.append(self._anonymous(name, path))
-                paths.append(path)
+                targets.append(path)
         return mounts, host_disks
 
     def _added_paths(self, name: str) -> list[str]:
@@ -99,14 +200,16 @@ class Mounts:
         defaults = self._site.instances.get(instance, {}).get("config", {}).get("image.oci.config")
         if self._site.is_outdated(instance, reference) and (image := self._site.image_for(instance, reference)):
             defaults = image["properties"].get("oci.config")
-        paths = json.loads(defaults or "{}").get("Volumes") or ()
-        return sorted({str(PurePosixPath("/", path)) for path in paths} - {"/"})
+        targets = json.loads(defaults or "{}").get("Volumes") or ()
+        return sorted({str(PurePosixPath("/", path)) for path in targets} - {"/"})
 
     def _mount(self, name: str, entry: Json) -> Mount | dict[str, str]:
         target = str(PurePosixPath(entry["target"]))
         read_only = bool(entry.get("read_only"))
         if entry["type"] == "bind":
-            return self._bind(name, str(PurePosixPath(entry["source"])), target, read_only)
+            return self._bind(
+                name, os.path.normpath("/" + entry["source"].lstrip("/")), entry["real"], target, read_only
+            )
         if entry["type"] == "tmpfs":
             return settings.tmpfs_mount(target, entry.get("tmpfs") or {}, read_only)
         if entry["type"] != "volume":
@@ -119,7 +222,10 @@ class Mounts:
     def _pool(self, volume: str) -> str:
         return str(self._site.volumes.get(volume, {}).get("pool") or self._site.pool["name"])
 
-    def _add_volume(self, name: str, keys: dict[str, str], content: Content | None = None, text: str = "") -> None:
+    def _add_volume(self, name: str, keys: dict[str, str], content: Content | None = None) -> None:
+        self.volumes[name] = replace(self._volume(name, keys), content=content)
+
+    def _volume(self, name: str, keys: dict[str, str]) -> Volume:
         config = ({"size": self._options.volume_size} if self._options.volume_size else {}) | keys
         pool = self._pool(name)
         is_limited = self._site.project.keys() & {"limits.disk", f"limits.disk.pool.{pool}"}
@@ -128,9 +234,7 @@ class Mounts:
             self._findings.problems.append(
                 "volumes: the project has limits.disk, so each needs a size. Use --volume-size"
             )
-        self.volumes[name] = Volume(
-            name=name, pool=pool, config=config | self._owner.keys(name), content=content, text=text
-        )
+        return Volume(name=name, pool=pool, config=config | self._owner.keys(name))
 
     def _named(self, key: str) -> str:
         definition = self._findings.definition("volumes", key)
@@ -163,100 +267,111 @@ class Mounts:
         self._add_volume(volume, {SERVICE: name})
         return application_spec.Volume(self._pool(volume), volume, path)
 
-    def _copy(self, name: str, target: str, version: str, content: Content | None = None, text: str = "") -> Mount:
+    def _copy(self, name: str, target: str, content: Content | None, version: str = "") -> application_spec.Volume:
         """Return a read-only mount of a volume that only this service has, and that a change replaces."""
+        version = version or (self._files.version(content) if content else "")
         volume = self._derived_name(f"{name}-{PurePosixPath(target).name}", name, target, version)
-        self._add_volume(volume, {SERVICE: name, COPY: "true"}, content, text)
-        is_file = text or (content and self._files.kind(content.path) == "file")
+        self._add_volume(volume, {SERVICE: name, COPY: "true"}, content)
+        is_file = content and (not content.path or self._files.kind(content.path) == "file")
         return application_spec.Volume(self._pool(volume), volume, target, True, False, FILE if is_file else "")
 
     def _secret(self, name: str, section: str, parent: str, entry: Json) -> Mount:
+        """Return the mount of a secret or a config. The loader has put the value of `environment` into `content`."""
         definition = self._findings.definition(section, entry["source"])
-        settings.only(definition, "name", "file")
-        if self._files.kind(definition.get("file", "")) != "file":
-            raise ValueError(f'"{entry["source"]}" has no file at {definition.get("file")}. Create it')
-        self._resolve(definition["file"])
+        if definition.get("external"):
+            raise ValueError(f'"{entry["source"]}" is external, which needs Docker Swarm. Use file or environment')
+        settings.only(definition, "name", "file", "content", "environment")
         mode = entry.get("mode", 0o444)
         owner = (int(entry.get("uid", 0)), int(entry.get("gid", 0)), int(mode, 8) if isinstance(mode, str) else mode)
-        content = Content(definition["file"], owner)
         target = str(PurePosixPath(parent, entry.get("target") or entry["source"]))
-        return self._copy(name, target, self._files.version(content), content)
+        if definition.get("environment") and "content" not in definition:
+            raise ValueError(f'"{entry["source"]}" needs the variable {definition["environment"]}. Set it')
+        if not definition.get("file"):
+            # Docker writes such a file into the container, so the service can change it until it is replaced.
+            content = Content(owner=owner, text=definition.get("content") or "")
+            return replace(self._copy(name, target, content), read_only=False)
+        real = self._resolve(definition["file"])
+        if self._files.kind(real) != "file":
+            raise ValueError(f'"{entry["source"]}" has no file at {real}. Create it')
+        if not self._is_local(real):
+            self._outside[name].add(f"reads {real}")
+        return self._copy(name, target, Content(real, owner))
 
-    def _resolve(self, source: str) -> str:
-        """Return where a path leads, or raise ValueError if it only seems to be in the file's directory.
-
-        A downloaded directory can have a symlink to any file of the host, which its Compose file would not show.
-        """
-        real = self._files.resolve(source)
-        if _is_below(source, self._options.directory) and not _is_below(real, self._options.directory):
-            raise ValueError(f"{source} leads out of the file's directory, to {real}. If you mean that, name it there")
-        return real
-
-    def _bind(self, name: str, source: str, target: str, read_only: bool) -> Mount | dict[str, str]:
+    def _bind(self, name: str, written: str, source: str, target: str, read_only: bool) -> Mount | dict[str, str]:
+        """Return a bind mount, whose source the file names as `written`, and whose real path is `source`."""
         kind = self._files.kind(source)
-        is_local = _is_below(source, self._options.directory)
-        if PurePosixPath(source).name in ("docker.sock", "podman.sock"):
+        is_local = self._is_local(source)
+        is_bound = _is_in_any(source, self.bound)
+        is_single_copy = kind == "file" and (read_only or written in _TIME_ZONE) and not is_bound
+        if {PurePosixPath(written).name, PurePosixPath(source).name} & {"docker.sock", "podman.sock"}:
             raise ValueError(
                 f"the Docker socket {source} is not supported, because there is no Docker. "
                 "Configure the service with files instead, such as the file provider of Traefik"
             )
-        real = self._resolve(source)
-        is_copied = kind == "file" and read_only  # Such as /etc/resolv.conf, which may be a symlink into /run.
-        is_of_kernel = _is_of_kernel(source) or (_is_of_kernel(real) and not is_copied)
+        is_linked_file = is_single_copy and paths.is_below(source, "/run")  # As /etc/resolv.conf may be.
+        is_of_kernel = _is_of_kernel(written) or (_is_of_kernel(source) and not is_linked_file)
         if kind == "other" or (is_of_kernel and not is_local):
             raise ValueError(
                 f"{source} is a socket, a device or a part of the host's system. "
                 'Remove it, and add a disk or a device with "lxc config device add" afterwards'
             )
-        writable = [
-            str(PurePosixPath(entry["source"]))
-            for entries in self._entries.values()
-            for entry in entries
-            if entry["type"] == "bind"
-            and not entry.get("read_only")
-            and _is_below(entry["source"], self._options.directory)
-        ]
-        outer = [path for path in writable if _is_below(source, path)]
-        if outer:
-            # The data is in the volume that it was first copied to, even if that mount has left the file.
-            outer += [path for path in self._copied if _is_below(source, path)]
-            return self._writable_bind(min(outer, key=len), source, target, read_only)
-        for path in writable:
-            if _is_below(path, source):
+        if kind == "missing" and written in _TIME_ZONE:
+            raise ValueError(f"{written} does not exist. Set the variable TZ instead")
+        if is_bound or not (is_local or is_single_copy):
+            return self._host_disk(name, source, target, read_only)
+        writable = [entry["real"] for entry in self._binds if not entry.get("read_only")]
+        writable = [path for path in writable if self._is_local(path) and not _is_in_any(path, self.bound)]
+        # The data is in the volume that it was first copied to, even if that mount has left the file.
+        outer = [path for path in (*writable, *self._copied) if is_local and paths.is_below(source, path)]
+        for path in self.bound if outer else (*writable, *self.bound):
+            if paths.is_below(path, source):
                 self._findings.notes.append(f"{name}: {target} does not show what the services write to {path}")
-        if kind == "missing" and source in _TIME_ZONE:
-            raise ValueError(f"{source} does not exist. Set the variable TZ instead")
-        if is_local or (kind == "file" and (read_only or source in _TIME_ZONE)):
-            content = None if kind == "missing" else Content(source)
-            return self._copy(name, target, self._files.version(content) if content else "", content)
+        if outer:
+            return self._writable_bind(min(outer, key=len), source, target, read_only)
+        if not is_local and written not in _TIME_ZONE:
+            self._outside[name].add(f"reads {source}")
+        return self._copy(name, target, None if kind == "missing" else self._content(source))
+
+    def _content(self, path: str) -> Content:
+        excluded = (paths.relative(bound, path) for bound in self.bound if paths.is_below(bound, path))
+        return Content(path, excluded=tuple(excluded))
+
+    def _host_disk(self, name: str, source: str, target: str, read_only: bool) -> dict[str, str]:
+        is_bound = _is_in_any(source, self.bound)
+        copy_instead = f", or copy it with --no-bind {self._label(source)}" if is_bound else ""
         if self._site.blocks("devices.disk"):
-            raise ValueError(f"the project cannot mount {source} of the host. Use a named volume")
+            raise ValueError(f"the project cannot mount {source} of the host. Use a named volume{copy_instead}")
         if self._options.is_remote:
+            remedy = copy_instead or ", use a named volume, or move the path into the file's directory"
             raise ValueError(
-                f"{source} would be a path of a member, not of this machine. Use a named volume, move it into the "
-                "file's directory, or run this command on that member"
+                f"{source} would be a path of a member, not of this machine. Run this command on that member{remedy}"
             )
-        access = f"The service can {'read' if read_only else 'change'} it as root of this host"
-        self._findings.notes.append(f"{name}: {source} stays on this host, and is in no backup. {access}")
+        for volume in () if is_bound else filter(self._owner.owns, self._site.volumes.values()):
+            if ORIGINAL in volume["config"] and paths.is_below(source, volume["config"][ORIGINAL]):
+                raise ValueError(
+                    f'the services have their data in the volume "{volume["name"]}", and {source} lacks it. '
+                    f'Write "./{volume["config"][SOURCE]}" to keep that volume, or pass --bind {source}'
+                )
+        if not self._is_local(source):
+            self._outside[name].add(f"{'reads' if read_only else 'can change'} {source}")
+        self._findings.notes.append(
+            f"{name}: {source} is mounted from this host. It is in no backup, and prevents moves and failover of the "
+            f"stack. The service can {'read' if read_only else 'change'} it as root of this host"
+        )
         disk = {"type": "disk", "source": source, "path": target, "shift": "true"}
         return disk | ({"readonly": "true"} if read_only else {})
 
     def _writable_bind(self, top: str, source: str, target: str, read_only: bool) -> Mount:
         """Return the mount of `source`, which is in the volume of the outermost writable bind mount, `top`."""
-        relative = str(PurePosixPath(top).relative_to(self._options.directory))
-        volume = self._derived_name(relative, relative)
+        relative = paths.relative(top, self._options.directory)
+        volume = self._copied.get(top) or self._derived_name(relative, relative)
         for path, other in sorted(self._copied.items()):
-            if path != top and _is_below(path, top):
+            if path != top and paths.is_below(path, top) and not _is_in_any(path, self.bound):
                 raise ValueError(
                     f'a copy of {top} would hide the data of {path}, which is in the volume "{other}". '
                     'Mount a directory beside it, or run "lxd-node compose down", save that data and delete the volume'
                 )
-        kind = self._files.kind(top)
-        # The volume remembers this, because the local file may be deleted once it has been copied.
-        known = self._site.volumes.get(volume, {}).get("config", {})
-        subpath = known.get("user.compose.file", "") if known else FILE if kind == "file" else ""
-        keys = {SOURCE: relative} | ({"user.compose.file": subpath} if subpath else {})
-        self._add_volume(volume, keys, None if kind == "missing" else Content(top))
-        if source != top:
-            subpath = str(PurePosixPath(source).relative_to(top))
+        content = replace(self._content(top), origin=self._files.identity(self._options.directory))
+        self._add_volume(volume, {SOURCE: relative, ORIGINAL: top}, content)
+        subpath = str(PurePosixPath(FILES, paths.relative(source, top)))
         return application_spec.Volume(self._pool(volume), volume, target, read_only, False, subpath)

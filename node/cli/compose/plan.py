@@ -8,13 +8,17 @@ import json
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from pathlib import PurePosixPath
 from typing import Literal
 from urllib.parse import unquote, urlsplit
 
 from lxdnode.drivers.config import is_true
 from lxdnode.node.cli.application_spec import Devices
+from lxdnode.node.cli.compose import edits
+from lxdnode.node.cli.compose.local_files import FILES
 from lxdnode.node.cli.compose.model import (
     ADDRESS,
+    BOUND,
     COPY,
     DEVICES,
     KEYS,
@@ -29,13 +33,15 @@ from lxdnode.node.cli.compose.model import (
     Service,
     Site,
     Stack,
+    Volume,
 )
 
-Action = Literal["pull", "create", "change", "update", "start", "restart", "stop", "delete"]
-Kind = Literal["image", "network", "instance", "volume", "forward"]
+Action = Literal["pull", "create", "change", "update", "start", "restart", "stop", "delete", "bind", "unbind"]
+Kind = Literal["image", "network", "instance", "volume", "forward", "path"]
 
 _LIVE_KEYS = ("boot.", "cluster.", "healthcheck", "limits.cpu", "limits.memory", "limits.processes", "stack.", "user.")
 """The beginnings of the keys whose change needs no restart."""
+_MAX_NAMED_EDITS = 10
 
 
 @dataclass(frozen=True)
@@ -181,6 +187,7 @@ def kept_volumes(stack: Stack, site: Site) -> list[Json]:
 def members(stack: Stack, site: Site) -> set[str]:
     """Return the members that have a part of a stack. With none, the cluster may choose."""
     parts = [*owned_instances(stack.owner, site).values(), *kept_volumes(stack, site)]
+    parts += [site.volumes[volume.name] for volume in stack.bound.values() if volume.name in site.volumes]
     found = {part["location"] for part in parts}
     if any(service.uses_host for service in stack.services):
         found.add(site.member)
@@ -191,7 +198,7 @@ def _conflicts(stack: Stack, site: Site) -> list[str]:
     problems = []
     for kind, names, present in (
         ("instance", [service.instance for service in stack.services if not service.is_one_off], site.instances),
-        ("volume", list(stack.volumes), site.volumes),
+        ("volume", [*stack.volumes, *(volume.name for volume in stack.bound.values())], site.volumes),
         ("network", list(stack.networks), site.networks),
     ):
         for name in names:
@@ -254,7 +261,38 @@ def _pull_steps(stack: Stack, site: Site) -> list[Step]:
     return [Step("pull", "image", reference) for reference in dict.fromkeys(references)]
 
 
-def _service_steps(service: Service, site: Site, restarted: set[str]) -> list[Step]:
+def mounted_paths(volume: str, devices: Devices) -> list[str]:
+    """Return the paths in a writable copy that some devices mount, relative to its top."""
+    top = f"custom/{volume}/{FILES}"
+    sources = (device.get("source", "") for device in devices.values())
+    return [source[len(top) + 1 :] for source in sources if edits.is_within(source, top)]
+
+
+def sees_edits(volume: Volume, devices: Devices) -> bool:
+    """Return whether some devices mount a file that is about to be edited."""
+    mounted = mounted_paths(volume.name, devices)
+    changes = volume.comparison.edits if volume.comparison else []
+    return any(edits.is_within(edit.path, path) for path in mounted for edit in changes)
+
+
+def _volume_steps(stack: Stack, site: Site) -> list[Step]:
+    steps = []
+    for name, volume in stack.volumes.items():
+        source = volume.content.path if volume.content else ""
+        if name not in site.volumes:
+            steps.append(Step("create", "volume", name, source and f"a copy of {source}"))
+        elif volume.comparison and volume.comparison.edits:
+            changes = sorted(volume.comparison.edits, key=lambda edit: edit.wanted is not None)
+            named = [
+                f"{'delete' if not wanted else 'change' if present else 'add'} {PurePosixPath(source, path)}"
+                for path, present, wanted in changes[:_MAX_NAMED_EDITS]
+            ]
+            named += [f"{len(changes) - len(named)} more"] if changes[_MAX_NAMED_EDITS:] else []
+            steps.append(Step("change", "volume", name, ", ".join(named)))
+    return steps
+
+
+def _service_steps(stack: Stack, service: Service, site: Site, restarted: set[str]) -> list[Step]:
     """Return the steps for one service.
 
     Args:
@@ -274,12 +312,15 @@ def _service_steps(service: Service, site: Site, restarted: set[str]) -> list[St
     is_replaced = is_outdated or needs_restart(changes)
     is_stopped = instance["status"] == "Stopped"
     causes = sorted(name for name, dependency in service.after.items() if dependency.restart and name in restarted)
+    is_edited = any(sees_edits(volume, instance["devices"]) for volume in stack.volumes.values())
+    if is_edited or PENDING in instance["config"]:
+        causes.append("an edit of its files")
     if is_replaced:
         restarted.add(service.name)
     elif causes and not is_stopped and not service.is_job:
         restarted.add(service.name)
         steps.append(Step("restart", "instance", service.instance, f"after {', '.join(causes)}"))
-    must_start = is_replaced or not has_completed(instance) if service.is_job else is_stopped
+    must_start = is_replaced or is_edited or not has_completed(instance) if service.is_job else is_stopped
     return steps + (start if must_start else [])
 
 
@@ -295,6 +336,9 @@ def up(stack: Stack, site: Site, *, remove_orphans: bool = False) -> list[Step]:
         raise Refused(problems)
     owner = stack.owner
     steps = _pull_steps(stack, site)
+    # These come early, so that the instances never have a choice that the volumes contradict.
+    steps += [Step("unbind", "path", path) for path in stack.unbound]
+    steps += [Step("bind", "path", path) for path, volume in stack.bound.items() if volume.name not in site.volumes]
     for name, config in stack.networks.items():
         if name not in site.networks:
             steps.append(Step("create", "network", name))
@@ -311,12 +355,10 @@ def up(stack: Stack, site: Site, *, remove_orphans: bool = False) -> list[Step]:
         for one in stack.services
         if one.instance not in site.instances
     ]
-    for name, volume in stack.volumes.items():
-        if name not in site.volumes:
-            steps.append(Step("create", "volume", name, f"a copy of {volume.content.path}" if volume.content else ""))
+    steps += _volume_steps(stack, site)
     restarted = set[str]()
     for service in stack.services:
-        steps += _service_steps(service, site, restarted)
+        steps += _service_steps(stack, service, site, restarted)
     steps += _forward_steps(stack, site)
     in_use = {value for one in left.values() for device in one["devices"].values() for value in device.values()}
     in_use |= {part for value in in_use for part in value.split("/")}
@@ -345,7 +387,7 @@ def unused_volumes(stack: Stack, site: Site) -> list[str]:
         for name, one in site.volumes.items()
         if stack.owner.owns(one)
         and name not in used
-        and COPY not in one["config"]
+        and not one["config"].keys() & {COPY, BOUND}
         and one["config"].get(SERVICE) not in unborn
     )
 

@@ -12,7 +12,7 @@ from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.compose import plan, selection
 from lxdnode.node.cli.compose.executor import Executor
-from lxdnode.node.cli.compose.model import INACTIVE, SERVICE, Json, Owner, Service, Site, Stack
+from lxdnode.node.cli.compose.model import COPY, INACTIVE, SERVICE, SOURCE, Json, Owner, Service, Site, Stack
 from lxdnode.node.cli.compose.plan import Step
 from lxdnode.node.cli.compose.project import Project
 from lxdnode.node.cli.compose.target import Target, with_target
@@ -109,6 +109,9 @@ def restart(target: Target, services: tuple[str, ...]) -> None:
     restarts = [service for service in starts if not services or service.name in names]
     _carry_out(target, stack, site, restarts, starts)
     _report(target, "Restarted", restarts)
+    # With Docker, this is how an edited configuration file takes effect.
+    if any(stack.owner.owns(volume) and volume["config"].keys() & {COPY, SOURCE} for volume in site.volumes.values()):
+        click.echo('Note: if you have edited a file that a service mounts, run "lxd-node compose up" to apply that')
 
 
 @click.command()

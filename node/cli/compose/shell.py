@@ -31,6 +31,7 @@ from lxdnode.node.cli.compose.executor import Executor
 from lxdnode.node.cli.compose.model import Json, Service, Site, Stack
 from lxdnode.node.cli.compose.project import POLL_INTERVAL, Project
 from lxdnode.node.cli.compose.target import Target, with_target
+from lxdnode.node.cli.output import escape_unprintable, yes_option
 
 _END_CHECKS = 8
 _OTHER_IN_DOCKER = ("-f", "-p", "--name")
@@ -85,6 +86,7 @@ def exec_command(target: Target, session: _Session, service: str, command: tuple
 @click.option("--no-deps", is_flag=True, help="Do not bring up the services that SERVICE depends on.")
 @click.option("--entrypoint", metavar="COMMAND", help="Instead of the service's entry point.")
 @deployment.volume_size_option
+@yes_option
 @click.argument("service")
 @click.argument("command", nargs=-1)
 @_with_session
@@ -95,6 +97,7 @@ def run(
     no_deps: bool,
     entrypoint: str | None,
     volume_size: str,
+    yes: bool,
     service: str,
     command: tuple[str, ...],
 ) -> None:
@@ -119,6 +122,11 @@ def run(
             site = project.observe()
             survey = deployment.Survey(target, site, select, services=[service], volume_size=volume_size)
             stack, site, steps = survey(site)
+            survey.show_notes(stack, site)
+            for step in steps:  # Creating and starting are what the user expects.
+                if step.action not in ("create", "start"):
+                    click.echo(escape_unprintable(f"First: {step}"))
+            survey.approve(stack, site, steps, yes)
             Executor(project).up(stack, site, steps, survey)
             instance = project.get("instances", name)
             config = _command_keys(original, entrypoint, _without_separator(command))

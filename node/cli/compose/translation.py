@@ -114,6 +114,8 @@ class _Translation:
             notes=tuple(dict.fromkeys(self._notes)),
             inactive=frozenset(map(self._owner.instance_name, self._document.get(INACTIVE, ()))),
             wants_protection=self._options.protect,
+            bound=self._mounts.bound,
+            unbound=self._mounts.unbound,
         )
 
     def _depths(self) -> dict[str, int]:
@@ -146,6 +148,7 @@ class _Translation:
         if any(map(self._is_forwarded, self._ports[name])):
             config[ADDRESS] = self._options.address
         mounts, host_disks = self._mounts.of_service(name, self._images.get(name, ""), self._hosts(name, config))
+        config |= self._mounts.outside_key(name)
         devices = self._nics(name) | host_disks
         with self._at(name):
             devices |= application_spec.devices(self._publish(name), mounts)

@@ -7,6 +7,7 @@ import json
 import re
 import sys
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ import yaml
 
 from lxdnode.node.cli import lxd_node, output
 from lxdnode.node.cli.client import Client
-from lxdnode.node.cli.compose.model import SERVICE, Owner, Site, Stack
+from lxdnode.node.cli.compose.model import INACTIVE, SERVICE, Owner, Service, Site, Stack
 from lxdnode.node.cli.compose.plan import Step
 from lxdnode.node.cli.compose.project import Project
 from lxdnode.node.tls.keypair import generate
@@ -160,7 +161,7 @@ class Shell:
             for stream, value in (("stdin", keyboard), ("stdout", screen), ("stderr", screen)):
                 patch.setattr(sys, stream, value)
             try:
-                return int(lxd_node.main([*name.split(), *arguments, *options], standalone_mode=False) or 0)
+                return int(lxd_node.main([*name.split(), *options, *arguments], standalone_mode=False) or 0)
             finally:
                 self.output = screen.getvalue()
 
@@ -182,13 +183,17 @@ def shell(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Shell:
     monkeypatch.setattr(Client, "start", _respond)
     monkeypatch.setattr(Client, "wait", lambda _client, result, *_others: result)
     monkeypatch.setattr(Project, "observe", lambda *_arguments: site)
-    stack = Stack(owner=Owner("stack", NAME), services=(), volumes={}, networks={}, forward=None, notes=())
+    services = (Service(name=NAME, instance=NAME),)
+    stack = Stack(owner=Owner("stack", NAME), services=services, volumes={}, networks={}, forward=None, notes=())
     compose = "lxdnode.node.cli.compose"
     monkeypatch.setattr(f"{compose}.model.Owner.owns", lambda *_arguments: True)
-    monkeypatch.setattr(f"{compose}.Project.stop", lambda *_arguments: None)
-    monkeypatch.setattr(f"{compose}.Files.load", lambda *_arguments: {"services": {}})
-    monkeypatch.setattr(f"{compose}.translate", lambda *_arguments: stack)
+    monkeypatch.setattr(f"{compose}.project.Project.stop", lambda *_arguments: None)
+    monkeypatch.setattr(f"{compose}.files.Files.load", lambda *_arguments: {"services": {}, INACTIVE: []})
+    monkeypatch.setattr(f"{compose}.deployment.translate", lambda *_arguments: stack)
     monkeypatch.setattr(f"{compose}.plan.up", lambda *_arguments, **_options: [Step("delete", "instance", NAME)])
+    monkeypatch.setattr(f"{compose}.files.Files.inputs", lambda *_arguments: ())
+    monkeypatch.setattr(f"{compose}.shell.shutil.which", lambda name: name)
+    monkeypatch.setattr(f"{compose}.shell._deleting", lambda *_arguments: nullcontext())
     (tmp_path / "stack").mkdir()
     (tmp_path / "stack/compose.yaml").touch()
     monkeypatch.chdir(tmp_path / "stack")

@@ -13,9 +13,23 @@ from lxdnode.node import cli
 from lxdnode.node.cli.application_spec import Port
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.compose import local_files, plan, settings
+from lxdnode.node.cli.compose.edits import Comparison, Edit, Entry
 from lxdnode.node.cli.compose.files import Files
 from lxdnode.node.cli.compose.local_files import Content, LocalFiles
-from lxdnode.node.cli.compose.model import IMAGE, INACTIVE, PENDING, PULLED, Json, Options, Owner, Refused, Site, Stack
+from lxdnode.node.cli.compose.model import (
+    IMAGE,
+    INACTIVE,
+    OUTSIDE,
+    PENDING,
+    PULLED,
+    Json,
+    Options,
+    Owner,
+    Refused,
+    Site,
+    Stack,
+    Volume,
+)
 from lxdnode.node.cli.compose.translation import translate
 from lxdnode.node.projects import restrictions
 from lxdnode.node.records.projects import Project
@@ -44,6 +58,12 @@ class FakeFiles(LocalFiles):
     def version(self, content: Content) -> str:
         return self._version
 
+    def resolve(self, path: str) -> str:
+        return path
+
+    def identity(self, directory: str) -> str:
+        return "here"
+
 
 def stack_of(services: Json, site: Site = SITE, top: Json | None = None, version: str = "1", **options: Any) -> Stack:
     document = {"services": {name: {"image": "app"} | one for name, one in services.items()}} | (top or {})
@@ -66,6 +86,10 @@ def brought_up(stack: Stack, site: Site = SITE) -> Site:
     return replace(
         site, instances=instances, volumes=volumes, networks={**site.networks, **networks}, forwards=forwards
     )
+
+
+def text_of(volume: Volume) -> str:
+    return volume.content.text if volume.content else ""
 
 
 def image_of(fingerprint: str, tag: str = "latest", **defaults: object) -> Json:
@@ -170,7 +194,7 @@ def test_ports_of_both_versions(entry: Any, port: Port) -> None:
         ({"volumes": ["v:/a"]}, {"top": {"volumes": {"v": {"external": True}}}}, "volumes.v: it is external"),
         ({"volumes": ["v:/a"]}, {"top": {"volumes": {"v": {"driver_opts": {"type": "nfs"}}}}}, "volumes.v: not sup"),
         ({"networks": {"n": {"ipv4_address": "10.0.0.2"}}}, {}, "ipv4_address"),
-        ({"secrets": [{"source": "s"}]}, {"top": {"secrets": {"s": {"environment": "S"}}}}, "environment"),
+        ({"secrets": [{"source": "s"}]}, {"top": {"secrets": {"s": {"environment": "S"}}}}, "the variable S"),
         ({"links": ["web"]}, {}, "cycle"),
         ({"ports": ["80:80"]}, {"site": RESTRICTED}, "Use --address"),
         ({"volumes": ["/srv:/a"]}, {"site": RESTRICTED}, "cannot mount /srv"),
@@ -240,8 +264,8 @@ def test_all_problems_are_named_at_once() -> None:
 def test_bind_mounts_within_a_writable_one_share_its_volume() -> None:
     stack = stack_of({"a": {"volumes": ["/shop/app/static:/s:ro"]}, "b": {"volumes": ["/shop/app:/app"]}})
     (volume,) = stack.volumes.values()
-    assert volume.content == Content("/shop/app")
-    assert disks(stack)["/s"]["source"] == f"custom/{volume.name}/static"
+    assert volume.content == Content("/shop/app", origin="here")
+    assert disks(stack)["/s"]["source"] == f"custom/{volume.name}/files/static"
 
 
 def test_data_of_a_bind_mount_stays_in_use_when_the_outer_mount_is_removed() -> None:
@@ -270,7 +294,7 @@ def test_read_only_files_tie_nothing_together() -> None:
 
 def test_volume_paths_of_the_image_get_volumes_unless_they_are_mounted() -> None:
     config = {"image.oci.config": json.dumps({"Volumes": {"/data/": {}, "/data/sub": {}, "/www/cache": {}}})}
-    site = replace(SITE, instances={"shop-web": {"config": config, "devices": {}}})
+    site = replace(SITE, instances={"shop-web": {"name": "shop-web", "config": config, "devices": {}}})
     assert sorted(disks(stack_of({"web": {"volumes": ["v:/www"]}}, site))) == ["/data", "/www"]
 
 
@@ -331,7 +355,7 @@ def test_project_without_networks_uses_names_of_its_own() -> None:
 )
 def test_hosts_file_has_the_names_that_dns_lacks(web: Json, db: Json, line: str) -> None:
     stack = stack_of({"web": web, "db": db}, replace(SITE, addresses={(NETWORK, "shop-db"): ["10.0.0.2"]}))
-    lines = [line for name in stack.services[1].volumes for line in stack.volumes[name].text.splitlines()]
+    lines = [line for name in stack.services[1].volumes for line in text_of(stack.volumes[name]).splitlines()]
     assert line in lines if line else not lines
     assert stack.services[0].devices["eth0"]["dns.aliases"] == "db"
 
@@ -354,7 +378,7 @@ def test_name_that_is_taken_on_a_shared_network_is_left_out() -> None:
         'db: the name "db" is left out on network "proxy", because it belongs to blog-db. '
         "Other stacks reach this service as shop-db"
     )
-    assert "10.0.0.2 shop-db db pool" in stack.volumes[stack.services[2].volumes[0]].text.splitlines()
+    assert "10.0.0.2 shop-db db pool" in text_of(stack.volumes[stack.services[2].volumes[0]]).splitlines()
     later = replace(site, instances={**others, **brought_up(stack, site).instances})
     assert stack_of(services, later, top) == stack
 
@@ -526,7 +550,9 @@ def test_down_keeps_data_unless_told(with_data: bool, volumes: int) -> None:
 def test_copy_does_not_follow_symlinks(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to("/etc")
     (tmp_path / "a").write_text("a")
-    with tarfile.open(fileobj=io.BytesIO(local_files.pack(Content(str(tmp_path)), "v", {}))) as archive:
+    with tarfile.open(
+        fileobj=io.BytesIO(b"".join(local_files.pack(Content(str(tmp_path)), "v", {}, lambda _size: None)))
+    ) as archive:
         assert archive.getnames()[1:] == ["backup/volume", "backup/volume/a", "backup/volume/link"]
 
 
@@ -542,6 +568,7 @@ def linked_stack(directory: Path, service: Json, secret: str = "") -> Stack:
     (directory / "private").mkdir()
     (directory / "private/key").touch()
     links = {"shop/out": "../private", "shop/key": "../private/key", "shop/in": "real", "kernel": "/proc"}
+    links |= {"alias": "shop", "beside": "private"}
     for name, target in links.items():
         (directory / name).symlink_to(target)
     document = {"services": {"web": {"image": "app"} | service}, "secrets": {"s": {"file": secret}}}
@@ -554,7 +581,9 @@ def linked_stack(directory: Path, service: Json, secret: str = "") -> Stack:
         ("{}/shop/out:/a", "leads out of"),
         ("{}/shop/out:/a:ro", "leads out of"),
         ("{}/shop/out/key:/a:ro", "leads out of"),
-        ("{}/shop/../private:/a", "leads out of"),
+        ("/{}/shop/out:/a", "leads out of"),
+        ("{}/alias/out:/a", "leads out of"),
+        ("{}/private/../shop/out:/a", "leads out of"),
         ("{}/kernel:/a", "host's system"),
         ("//proc:/a", "host's system"),
     ],
@@ -573,6 +602,94 @@ def test_symlink_within_the_directory_and_a_named_path_of_the_host_are_allowed(t
     stack = linked_stack(tmp_path, {"volumes": [f"{tmp_path}/shop/in:/a", f"{tmp_path}/private:/b"]})
     assert sorted(disks(stack)) == ["/a", "/b"]
     assert "can change it as root of this host" in stack.notes[0]
+
+
+def test_path_beside_the_directory_is_shown_and_mounted_as_it_really_is(tmp_path: Path) -> None:
+    stack = linked_stack(tmp_path, {"volumes": [f"{tmp_path}/beside:/a", f"{tmp_path}/beside/key:/k:ro"]})
+    assert disks(stack)["/a"]["source"] == f"{tmp_path}/private"
+    assert f"{tmp_path}/private is mounted" in stack.notes[0]
+    uses = json.loads(stack.services[0].config[OUTSIDE])
+    assert uses == [f"can change {tmp_path}/private", f"reads {tmp_path}/private/key"]
+
+
+INBOX = {"web": {"volumes": ["/shop/in:/in", "/shop/in/a.txt:/a:ro"]}}
+
+
+def bound_site(site: Site = SITE) -> Site:
+    """Return the site after `up --bind ./in` on member m1."""
+    stack = stack_of(INBOX, site, bind=("/shop/in",))
+    after = brought_up(replace(stack, volumes={volume.name: volume for volume in stack.bound.values()}))
+    after = replace(after, volumes={**site.volumes, **after.volumes})
+    for found in (*after.instances.values(), *after.volumes.values()):
+        found["location"] = "m1"
+    return after
+
+
+@pytest.mark.parametrize("lost", [{}, {"instances": {}}, {"volumes": {}}], ids=["later", "after down", "restored"])
+def test_bound_path_is_remembered(lost: Json) -> None:
+    stack = stack_of(INBOX, replace(bound_site(), **lost))
+    assert [disk["source"] for disk in disks(stack).values()] == ["/shop/in", "/shop/in/a.txt"]
+    assert "is in no backup, and prevents moves" in stack.notes[0]
+    assert not stack.volumes
+
+
+def test_bound_path_becomes_a_copy_on_request() -> None:
+    site = bound_site()
+    assert plan.up(stack_of(INBOX, site), site) == []
+    steps = plan.up(stack_of(INBOX, site, no_bind=("/shop/in",)), site)
+    assert outline(steps) == ["unbind path", "create volume", "change shop-web"]
+
+
+def test_copy_from_before_bind_returns_only_on_request() -> None:
+    before = stack_of(INBOX)
+    assert "lacks what services have written" in stack_of(INBOX, brought_up(before), bind=("/shop/in",)).notes[0]
+    site = bound_site(brought_up(before))
+    with pytest.raises(Refused, match="from before --bind"):
+        stack_of(INBOX, site, no_bind=("/shop/in",))
+    assert disks(stack_of(INBOX, site, no_bind=("/shop/in",), keep=("/shop/in",))) == disks(before)
+
+
+@pytest.mark.parametrize(
+    ("context", "message"),
+    [
+        ({"bind": ("/shop/other",)}, "no service mounts /shop/other"),
+        ({"bind": ("/shop/in",), "protect": True}, "files of this host"),
+        ({"bind": ("/shop/in",), "is_remote": True}, "not of this machine"),
+        ({"bind": ("/shop/in",), "site": RESTRICTED}, "cannot mount /shop/in"),
+        ({"bind": ("/shop/in",), "no_bind": ("/shop/in/a.txt",)}, "is a part of /shop/in"),
+    ],
+)
+def test_bind_is_refused(context: Json, message: str) -> None:
+    with pytest.raises(Refused, match=message):
+        stack_of(INBOX, **context)
+
+
+def test_bound_path_is_left_out_of_the_copy_around_it() -> None:
+    stack = stack_of({"web": {"volumes": ["/shop/a:/a", "/shop/a/in:/a/in"]}}, bind=("/shop/a/in",))
+    assert [volume.content for volume in stack.volumes.values()] == [
+        Content("/shop/a", excluded=("in",), origin="here")
+    ]
+
+
+def test_copy_never_turns_back_into_its_stale_path() -> None:
+    before = stack_of({"db": {"volumes": ["/shop/data:/data"]}})
+    site = brought_up(before)
+    assert stack_of({"db": {"volumes": ["/shop/data:/data:ro"]}}, site).volumes == before.volumes
+    with pytest.raises(Refused, match="/shop/data lacks it"):
+        stack_of({"db": {"volumes": ["/shop/data:/data"]}}, site, directory="/moved")
+
+
+def test_edit_restarts_only_the_services_that_mount_the_file() -> None:
+    services = {"all": {"volumes": ["/shop/a:/a"]}, "part": {"volumes": ["/shop/a/b:/b"]}, "job": {}}
+    stack = stack_of(services)
+    site = brought_up(stack)
+    comparison = Comparison([Edit("bb", None, Entry("file"))])
+    edited = replace(stack, volumes={name: replace(one, comparison=comparison) for name, one in stack.volumes.items()})
+    steps = plan.up(edited, site)
+    assert outline(steps) == ["change volume", "restart shop-all"]
+    assert steps[0].detail == "add /shop/a/bb"
+    site.instances["shop-all"]["config"][PENDING] = "true"
+    assert outline(plan.up(stack, site)) == ["restart shop-all"]
 
 
 def test_alias_cannot_leave_the_domain_of_its_stack() -> None:

@@ -1,0 +1,256 @@
+"""Create the volumes that are copies of local files, and apply local edits to the writable ones.
+
+The record of what was last copied is a file in the volume, beside the part that services mount. So it has the same age
+as the data after a restore or a failover, which a key of the volume would not. It is written last. After an
+interruption, the next comparison finds that some edits have arrived already, and applies the others.
+"""
+
+import hashlib
+import os
+import shlex
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import PurePosixPath
+
+from lxdnode.drivers.config import format_size
+from lxdnode.node.cli.client import ApiError
+from lxdnode.node.cli.compose import edits, local_files, paths
+from lxdnode.node.cli.compose.edits import Choice, Comparison, Edit, Entry
+from lxdnode.node.cli.compose.local_files import FILES, RECORD, Content
+from lxdnode.node.cli.compose.model import Refused, Site, Stack, Volume
+from lxdnode.node.cli.compose.project import Project
+from lxdnode.node.cli.output import progress
+
+_MAX_NAMED = 10
+"""The paths that a message names before it only counts the others."""
+
+
+@contextmanager
+def _counting(title: str, total: int) -> Iterator[Callable[[int], None]]:
+    """Show the progress of an upload during the block. Yield a function that adds some bytes."""
+    sent = 0
+    shown = -1
+    with progress(title) as show:
+
+        def count(size: int) -> None:
+            nonlocal sent, shown
+            sent += size
+            percent = min(100, 100 * sent // max(total, 1))
+            if percent != shown:
+                shown = percent
+                show(f"{percent}% of {format_size(total)}" + (", storing the files" if percent == 100 else ""))
+
+        yield count
+
+
+def create(project: Project, url: str, volume: Volume, content: Content) -> None:
+    """Create a volume with its content, which can have any size."""
+    title = f"Copying {content.path}" if content.path else f"Creating {volume.name}"
+    with _counting(title, local_files.size(content)) as count:
+        project.client.request("POST", url, local_files.pack(content, volume.name, volume.config, count))
+
+
+class _VolumeFiles:
+    """The files of a writable copy in its volume. Methods raise ApiError."""
+
+    def __init__(self, project: Project, volume: Volume) -> None:
+        self._client = project.client
+        self._url = partial(project.url, "storage-pools", volume.pool, "volumes", "custom", volume.name)
+
+    def read_record(self) -> bytes:
+        try:
+            return self._client.fetch(self._url("files", path=RECORD))
+        except ApiError as error:
+            if error.code != 404:
+                raise
+            return b""
+
+    def write_record(self, record: Mapping[str, Entry]) -> None:
+        self._client.request("POST", self._url("files", path=RECORD), edits.encode(record), {"X-LXD-mode": "0600"})
+
+    def observe(self, path: str, size: int, with_names: bool) -> Entry | None:
+        query = {"path": edits.join(FILES, path), "hash-limit": str(size), "names": "true" if with_names else ""}
+        try:
+            found = self._client.request("GET", self._url("file-status", **query))
+        except ApiError as error:
+            if error.code != 404:
+                raise
+            return None
+        content = found["sha256"] or found["target"]
+        size = found["size"] if found["type"] == "file" else 0
+        attributes = (found["uid"], found["gid"], found["mode"])
+        return Entry(found["type"], content, size, *attributes, found["version"], "", tuple(found["names"]))
+
+    def apply(self, edit: Edit, body: bytes | Iterator[bytes], *, is_mounted: bool) -> None:
+        """Make an edit, unless a service has changed the file since it was observed."""
+        url = self._url("files", path=edits.join(FILES, edit.path))
+        headers = {"If-Match": edit.present.stamp if edit.present else "none"}
+        if edit.present and edit.present.kind == "directory":  # The edits within it change its version.
+            headers = {}
+        if edit.wanted is None:
+            self._client.request("DELETE", url, None, headers)
+            return
+        headers["X-LXD-write"] = "attributes" if edit.keeps_content else "overwrite" if is_mounted else "replace"
+        headers |= {"X-LXD-type": edit.wanted.kind, "X-LXD-mode": f"0{edit.wanted.mode:o}"}
+        headers |= {"X-LXD-uid": str(edit.wanted.uid), "X-LXD-gid": str(edit.wanted.gid)}
+        self._client.request("POST", url, body, headers)
+
+
+def apply(project: Project, volume: Volume, mounted: Collection[str]) -> None:
+    """Apply the edits of a writable copy, and then write its record.
+
+    Args:
+        mounted: The paths in the copy that instances mount. A mounted file must keep its inode.
+    """
+    assert volume.content is not None and volume.comparison is not None
+    files = _VolumeFiles(project, volume)
+    changes = volume.comparison.edits
+    total = sum(edit.wanted.size for edit in changes if edit.wanted and not edit.keeps_content)
+    with _counting(f"Copying the edits of {volume.content.path}", total) as count:
+        for edit in changes:
+            body: bytes | Iterator[bytes] = b""
+            if edit.wanted and edit.wanted.kind == "symlink":
+                body = os.fsencode(edit.wanted.content)
+            elif edit.wanted and edit.wanted.kind == "file" and not edit.keeps_content:
+                body = _verified(str(PurePosixPath(volume.content.path, edit.path)), edit.wanted, count)
+            files.apply(edit, body, is_mounted=edit.path in mounted)
+    files.write_record(volume.comparison.record)
+
+
+def _verified(path: str, entry: Entry, count: Callable[[int], None]) -> Iterator[bytes]:
+    """Yield a local file. Break off the upload if the file is no longer the one that the record will describe."""
+    digest = hashlib.sha256()
+    for part in local_files.read(path, entry.size, digest.update):
+        count(len(part))
+        yield part
+    if digest.hexdigest() != entry.content:
+        raise OSError(f"{path} has changed while it was being copied")
+
+
+class Copies:
+    """Compares the writable copies of a stack with the local files, once for each command.
+
+    Args:
+        directory: The real path of the project's directory.
+        choices: What the user has decided for the local edits at and below some real paths.
+
+    Attributes:
+        notes: What the user should know about edits that are not applied.
+    """
+
+    def __init__(self, project: Project, directory: str, choices: Mapping[str, Choice]) -> None:
+        self._project = project
+        self._directory = directory
+        self._choices = choices
+        self._compared: dict[str, tuple[bytes, Comparison]] | None = None
+        """By volume, the stored record and the result of the comparison, if that has another record."""
+        self.notes: list[str] = []
+
+    def compared(self, stack: Stack, site: Site) -> Stack:
+        """Return a stack whose volumes have the comparisons that have not been applied yet.
+
+        Raises:
+            Refused: A file has changed on both sides, or a new copy cannot be read.
+        """
+        if self._compared is None:
+            self._compared = self._compare_all(stack, site)
+        else:
+            self._compared = {
+                name: (stored, comparison)
+                for name, (stored, comparison) in self._compared.items()
+                if _VolumeFiles(self._project, stack.volumes[name]).read_record() == stored
+            }
+        volumes = {name: replace(stack.volumes[name], comparison=found[1]) for name, found in self._compared.items()}
+        return replace(stack, volumes=stack.volumes | volumes)
+
+    def save_records(self, stack: Stack) -> None:
+        """Write the records that change without an edit, so that the next `up` need not read the same files again."""
+        for volume in stack.volumes.values():
+            if volume.comparison and not volume.comparison.edits:
+                _VolumeFiles(self._project, volume).write_record(volume.comparison.record)
+
+    def _compare_all(self, stack: Stack, site: Site) -> dict[str, tuple[bytes, Comparison]]:
+        found = {}
+        problems = []
+        contents = {name: volume.content for name, volume in stack.volumes.items() if volume.content}
+        for name, content in contents.items():
+            if name not in site.volumes:
+                try:
+                    local_files.size(content)
+                except OSError as error:
+                    problems.append(f"Cannot copy {content.path}: {error}. Run this as a user who can read it")
+            elif content.origin and stack.owner.owns(site.volumes[name]):
+                files = _VolumeFiles(self._project, stack.volumes[name])
+                stored = files.read_record()
+                record = edits.decode(stored)
+                comparison = self._compare(files, content, record)
+                problems += self._conflicts(content, comparison)
+                if comparison.record != record:
+                    found[name] = (stored, comparison)
+        for path, choice in self._choices.items():
+            if not any(content.origin and paths.is_below(path, content.path) for content in contents.values()):
+                problems.append(f"--{choice}-copy: {path} is not in a writable copy. Name a path that is mounted")
+        if problems:
+            raise Refused(problems)
+        return found
+
+    def _compare(self, files: _VolumeFiles, content: Content, record: dict[str, Entry]) -> Comparison:
+        try:
+            with progress(f"Looking for edits in {content.path}"):
+                local = local_files.scan(content, record)
+        except OSError as error:  # A database that has run under Docker leaves such a directory behind.
+            self.notes.append(
+                f"edits in {self._label(content, '')} are not applied, because it cannot be read: {error}"
+            )
+            return Comparison(record=record)
+        invalid = {path for path in local.keys() | record.keys() if not _is_valid(path)}
+        if edited := sorted(path for path in invalid if local.get(path, ())[:3] != record.get(path, ())[:3]):
+            self.notes.append(f"edits of {self._listed(content, edited)} are not applied. Use names in UTF-8")
+        ignored = invalid | {
+            path for parent in content.excluded for path in record if path != parent and edits.is_within(path, parent)
+        }
+        choices = {
+            "" if path == content.path else paths.relative(path, content.path): choice
+            for path, choice in self._choices.items()
+            if paths.is_below(path, content.path)
+        }
+        before, after = ({path: side[path] for path in side if path not in ignored} for side in (record, local))
+        comparison = edits.compare(before, after, content.origin, files.observe, choices)
+        if comparison.withheld:
+            common = self._common(content, comparison.withheld)
+            self.notes.append(
+                f"missing here, but not deleted from the copy: {self._listed(content, comparison.withheld)}. "
+                f'"up --overwrite-copy {common}" deletes that, and "up --keep-copy {common}" ends this note'
+            )
+        return replace(comparison, record=comparison.record | {path: record[path] for path in ignored & record.keys()})
+
+    def _conflicts(self, content: Content, comparison: Comparison) -> list[str]:
+        if not comparison.conflicts:
+            return []
+        common = self._common(content, comparison.conflicts)
+        return [
+            f"Changed both here and by a service: {self._listed(content, comparison.conflicts)}. "
+            f'Run "up --keep-copy {common}" to keep what the service has written and ignore your edits there, '
+            f'or "up --overwrite-copy {common}" to replace it. For a database, name its whole directory'
+        ]
+
+    def _label(self, content: Content, path: str) -> str:
+        return paths.label(str(PurePosixPath(content.path, path)), self._directory)
+
+    def _common(self, content: Content, names: list[str]) -> str:
+        return shlex.quote(self._label(content, os.path.commonpath(names) if all(names) else ""))
+
+    def _listed(self, content: Content, names: list[str]) -> str:
+        """Return some paths for a message, without those that are in a listed directory."""
+        known = set(names)
+        tops = [name for name in names if not name or name.rpartition("/")[0] not in known]
+        others = len(tops) - _MAX_NAMED
+        text = ", ".join(self._label(content, name) for name in tops[:_MAX_NAMED])
+        return f"{text} and {others} more" if others > 0 else text
+
+
+def _is_valid(path: str) -> bool:
+    """Return whether the API can name a path."""
+    return path.isascii() or os.fsencode(path).decode(errors="replace") == path
