@@ -246,6 +246,17 @@ def test_two_addresses_have_the_same_port_until_the_devices_are_removed(site: Si
     site.api.lxc("delete", "--force", "twice")
 
 
+def test_range_is_mapped_and_takes_over_a_client_that_was_already_sending(site: Site) -> None:
+    with open_socket(site.outside.namespace, site.address6, UDP) as early:
+        early.bind(("", 5557))
+        early.sendto(b"soon", (site.address6, 20499))
+    keys = ("listen=udp:0.0.0.0:20000-20499", "connect=udp:0.0.0.0:21000-21499", "keep_source=ipv4,ipv6")
+    site.api.lxc("config", "device", "add", "shop-web", "media", "proxy", *keys)
+    with listen(site.namespace("web"), 21499, UDP) as listener:
+        assert seen_source(listener, site.outside.namespace, site.address6, 20499, 5557) == site.outside.address6
+    site.api.lxc("config", "device", "remove", "shop-web", "media")
+
+
 def test_application_on_a_bridge_sees_its_client(site: Site) -> None:
     site.launch("bridged", "--network=lxdbr0", "--publish=8083:81")
     own = namespace_of(site.api, "bridged")
