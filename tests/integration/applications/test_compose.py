@@ -180,7 +180,7 @@ def test_service_without_its_volumes_does_not_start_at_boot(cluster: Cluster, sh
     db = {"image": shell_image, "init": True, "restart": "always", "volumes": ["/rows"]}
     path = write_stack(tmp_path / "half", {"services": {"db": db, "web": {"image": f"{shell_image}-missing"}}})
     assert "Failed to create instance half-web" in compose(cluster[1], path, "up", succeeds=False)
-    assert "boot.autostart" not in cluster[1].get("/1.0/instances/half-db")["config"]
+    assert "protected from being started" in compose(cluster[1], path, "start", succeeds=False)
     write_stack(path.parent, {"services": {"db": db}})
     compose(cluster[1], path, "up")
     assert cluster[1].get("/1.0/instances/half-db")["config"]["boot.autostart"] == "true"

@@ -7,7 +7,7 @@ import pytest
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.compose import plan, selection
 from lxdnode.node.cli.compose.model import PULLED, Json
-from tests.unit.node.test_compose import AFTER_JOB, OWNER, SITE, brought_up, disks, image_of, outline, stack_of
+from tests.harness.compose_plans import AFTER_JOB, OWNER, SITE, brought_up, disks, image_of, outline, stack_of
 
 ADDRESS = "192.0.2.1"
 SERVICES: Json = {
