@@ -73,7 +73,8 @@ def test_compose_stack_from_up_to_down(cluster: Cluster, cluster_registry: Regis
     run_in(api, "shop-web", "printf written >/www/index.html")
     (tmp_path / ".env").write_text("VERSION=2\nWORD=done")
     assert compose(api, path, "up").splitlines()[1:-1] == [
-        f"  update instance shop-web ({cluster_registry.address}/web:2)"
+        f"  pull image {cluster_registry.address}/web:2",
+        f"  update instance shop-web ({cluster_registry.address}/web:2)",
     ]
     assert (run_in(api, "shop-web", "cat /version"), fetch(host_of(outside), published)) == ("2", "written")
 
