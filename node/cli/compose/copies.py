@@ -220,9 +220,11 @@ class Copies:
         comparison = edits.compare(before, after, content.origin, files.observe, choices)
         if comparison.withheld:
             common = self._common(content, comparison.withheld)
+            can_delete = comparison.withheld != [""]  # The services need something to mount.
             self.notes.append(
                 f"missing here, but not deleted from the copy: {self._listed(content, comparison.withheld)}. "
-                f'"up --overwrite-copy {common}" deletes that, and "up --keep-copy {common}" ends this note'
+                + (f'"up --overwrite-copy {common}" deletes that, and ' if can_delete else "")
+                + f'"up --keep-copy {common}" ends this note'
             )
         return replace(comparison, record=comparison.record | {path: record[path] for path in ignored & record.keys()})
 

@@ -224,7 +224,7 @@ class _Merge:
         self._remove(path, present)
         if not path:  # The services still need something to mount.
             self._deletions.pop(path, None)
-        return bool(path)
+        return True
 
     def _remove(self, path: str, present: Entry) -> bool:
         """Delete a path with everything below it. Return False if a part of it is to be kept."""
