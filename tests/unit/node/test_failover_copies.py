@@ -125,7 +125,7 @@ class ReturningMember:
         driver.rename_volume.side_effect = rename
         storage = MagicMock(driver=lambda _pool: driver)
         storage.retirement = Retirement(self.node, storage)
-        runner = MagicMock(kill_by_name=AsyncMock())
+        runner = MagicMock(kill_by_name=AsyncMock(), end_one_offs=AsyncMock())
         [(key, _record)] = self.cluster.view.all(DIVERGENCES, "1")
         await diverged.DivergedData(self.node, storage, runner, self.replication).set_aside(key)
 
