@@ -377,6 +377,9 @@ class Model:
         """
         if (project, member) == (instance.project, instance.member):
             return
+        has_missing_volume = len(self.attached(instance)) < len(instance.disks)
+        if has_missing_volume and project != instance.project and member != instance.member:
+            self.move(instance, project, instance.member)  # There, its disk may find a volume, which then moves too.
         need(project == instance.project or not self.instance(project, instance.name))
         need(all(other is instance or other.member == member for other in self.stack(project, instance.stack)))
         volumes = []
