@@ -52,8 +52,9 @@ class Program:
             done = _run([*command, "version", "--short"])
         except OSError:
             return None
-        match = re.match(r"v?(\d+)\.", done.stdout)
-        return cls(command, match[1] == "1") if match else None
+        if done.returncode or len(done.stdout.split()) != 1:
+            return None
+        return cls(command, done.stdout.startswith("1."))  # Some builds of version 2 call themselves "dev".
 
 
 @dataclass(frozen=True)
