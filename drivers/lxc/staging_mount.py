@@ -98,7 +98,8 @@ def _mount_tmpfs(configuration: Configuration, points: dict[str, bool]) -> None:
         opened.callback(os.close, tree := mount_api.new_mount("tmpfs"))
         top = Path(f"/proc/self/fd/{tree}")
         for name, is_directory in points.items():
-            (top / name).mkdir() if is_directory else (top / name).touch()
+            # `touch` opens the file. A process that another thread forks just then would keep the mount writable.
+            (top / name).mkdir() if is_directory else os.mknod(top / name)
         top.chmod(0o100)
         os.chown(top, *idmap.unused_ids(configuration.idmap))
         mount_api.set_read_only(tree)
