@@ -40,7 +40,13 @@ async def probe(runner: Runner, instance: Expanded, live: InstanceHandle, check:
                 await _get(live, check.http)
             if check.command:
                 main = live.main_process()
-                request = CommandRequest(list(check.command), user=main.uid, group=main.gid, directory=main.directory)
+                request = CommandRequest(
+                    list(check.command),
+                    environment={"HOME": main.home} if main.home else {},
+                    user=main.uid,
+                    group=main.gid,
+                    directory=main.directory,
+                )
                 status, output = await ExecSession(runner, instance, request).run_and_capture(_MAX_OUTPUT)
                 if status:
                     return Failure(f"The command exited with status {status}", output)

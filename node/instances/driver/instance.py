@@ -89,12 +89,13 @@ class ExecSpec:
 
 @dataclass(frozen=True)
 class MainProcess:
-    """The UID, GID, working directory and host name with which an application was started in its container."""
+    """The UID, GID, working directory, host name and HOME with which an application was started in its container."""
 
     uid: int = 0
     gid: int = 0
     directory: str = ""
     host_name: str = ""
+    home: str = ""
 
 
 class CommandStream(Protocol):

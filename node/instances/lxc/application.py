@@ -218,7 +218,8 @@ class ApplicationStart:
             runtime_files.create_volume_paths(root, process.volume_paths(config), user)
             runtime_files.create_working_directory(root, image, directory, user)
             self._command.write_bytes(process.encode(root, config, user, variables))
-        _save(self._paths.main_process, MainProcess(user.uid, user.gid, directory, own_name))
+        home = variables.get("HOME", user.home)
+        _save(self._paths.main_process, MainProcess(user.uid, user.gid, directory, own_name, home))
 
 
 def _has_initial_owner(device: Device, volume: Volume) -> bool:
