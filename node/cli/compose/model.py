@@ -120,6 +120,7 @@ class Site:
         failover_problems: What the cluster and the pool lack to protect the stack, each with its remedy. It is empty if
             the stack is protected already.
         member: The cluster member that the client runs on, or "" on a standalone server.
+        api_ports: The TCP ports on which the server's own API listens.
         instances: By name. Those of the stack have their `state`.
         forwards: Those of the stack's networks, each with the name of its `network`.
         addresses: The addresses on overlays, by (network, instance).
@@ -131,6 +132,7 @@ class Site:
     pool: Json = field(default_factory=dict)
     failover_problems: tuple[str, ...] = ()
     member: str = ""
+    api_ports: frozenset[str] = frozenset()
     instances: Mapping[str, Json] = field(default_factory=dict)
     volumes: Mapping[str, Json] = field(default_factory=dict)
     networks: Mapping[str, Json] = field(default_factory=dict)

@@ -161,6 +161,7 @@ class Project:
             pool=self.get("storage-pools", pool) if pool else {},
             failover_problems=tuple(problems),
             member=server["environment"]["server_name"] if is_clustered else "",
+            api_ports=frozenset(one.rpartition(":")[2] for one in server["environment"].get("addresses") or ()),
             instances=instances,
             volumes={one["name"]: one for one in volumes if "/" not in one["name"]},
             networks=networks,

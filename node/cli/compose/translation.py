@@ -354,6 +354,7 @@ class _Translation:
         needs_peers = self._has_networks and (
             len(memberships) > 1
             or service.get("dns")
+            or service.get("dns_search")  # A resolver would try those domains first.
             or not are_served
             or any(self._taken_names(peer, key).keys() & self._aliases(peer, key) for peer, key in peers)
         )
@@ -424,6 +425,8 @@ class _Translation:
                         "Use --address, or set restricted.devices.proxy=allow"
                     )
                 address = ip_address(port.address or "::")
+                if address.is_unspecified and port.protocol == "tcp" and port.host in self._site.api_ports:
+                    raise ValueError(f"lxd-node's API listens on {port.host}. Publish another port, or use --address")
                 if self._options.protect and not (address.is_unspecified or address.is_loopback):
                     raise ValueError(f"{address} would not follow a failover. Remove it, and use --address")
                 proxied.append(replace(port, serves_ipv6=self._serves_ipv6(name)))

@@ -289,6 +289,7 @@ def test_project_without_networks_uses_names_of_its_own() -> None:
     [
         ({}, {}, ""),
         ({"dns": ["192.0.2.53"]}, {}, "10.0.0.2 shop-db db"),
+        ({"dns_search": ["example.com"]}, {}, "10.0.0.2 shop-db db"),
         ({"networks": {"default": None, "other": None}}, {}, "10.0.0.2 shop-db db"),
         ({}, {"hostname": "db.example.com"}, "10.0.0.2 shop-db db db.example.com"),
         ({"extra_hosts": ["far=::2"]}, {}, "::2 far"),
@@ -455,6 +456,13 @@ def test_stack_with_parts_on_two_members_is_refused() -> None:
     stack = stack_of({"a": {"volumes": ["v:/v"]}, "b": {"volumes": ["/srv:/srv"]}})
     with pytest.raises(Refused, match="A stack runs on one member, but .* are on m1, m2"):
         plan.up(stack, brought_up(stack))
+
+
+def test_port_of_the_api_is_refused_before_anything_is_created() -> None:
+    site = replace(SITE, api_ports=frozenset({"8443"}))
+    stack_of({"web": {"ports": ["8443:8443/udp", "8444:8443"]}}, site)
+    with pytest.raises(Refused, match="API listens on 8443"):
+        stack_of({"web": {"ports": ["8443:443"]}}, site)
 
 
 def test_renamed_service_is_not_created_a_second_time() -> None:
