@@ -71,7 +71,12 @@ PARTS = {
     "docker": Part("Docker in a container", _LONG, r"test_docker\.py"),
     "maintenance": Part("a rolling upgrade under database load", _LONG, r"test_rolling_maintenance\.py"),
     "offsite": Part("backups to S3, and with Debian 13's restic", _LONG, "integration/offsite/"),
-    "applications": Part("application containers, and Incus 7's client", _LONG, "integration/applications/"),
+    "applications": Part(
+        "application containers, Incus 7's client, and the recording of Docker's behaviour",
+        _LONG,
+        "integration/applications/",
+        commands=("scripts/checks/docker-reference",),
+    ),
     "identity": Part("single sign-on, roles and ACME", _LONG, "integration/identity/"),
     "vms": Part("virtual machines, under emulation where KVM does not work", _LONG, "integration/vms/"),
     "copies": Part(

@@ -1,0 +1,5 @@
+services:
+  app:
+    image: registry.test/unprivileged
+    security_opt: ["no-new-privileges:true"]
+    command: [status NoNewPrivs CapEff]
