@@ -12,11 +12,11 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 
 from lxdnode.drivers.config import format_size
 from lxdnode.node.cli.client import ApiError
-from lxdnode.node.cli.compose import edits, local_files, paths
+from lxdnode.node.cli.compose import edits, local_files, paths, plan
 from lxdnode.node.cli.compose.edits import Choice, Comparison, Edit, Entry
 from lxdnode.node.cli.compose.local_files import FILES, RECORD, Content
 from lxdnode.node.cli.compose.model import Refused, Site, Stack, Volume
@@ -185,6 +185,9 @@ class Copies:
                 files = _VolumeFiles(self._project, stack.volumes[name])
                 stored = files.read_record()
                 record = edits.decode(stored)
+                if writers := self._writers_of_overwritten(name, content, site):
+                    problems.append(writers)
+                    continue
                 comparison = self._compare(files, content, record)
                 problems += self._conflicts(content, comparison)
                 if comparison.record != record:
@@ -195,6 +198,30 @@ class Copies:
         if problems:
             raise Refused(problems)
         return found
+
+    def _writers_of_overwritten(self, volume: str, content: Content, site: Site) -> str:
+        """Return a problem if a directory is to be overwritten while a service may write to it, or else ""."""
+        for path, choice in self._choices_in(content).items():
+            if choice != "overwrite" or Path(content.path, path).is_file():
+                continue
+            for name, instance in sorted(site.instances.items()):
+                mounted = plan.mounted_paths(volume, instance["devices"])
+                overlaps = any(edits.is_within(path, other) or edits.is_within(other, path) for other in mounted)
+                is_restarting = (instance.get("failure") or {}).get("is_restarting")
+                if overlaps and (instance["status"] != "Stopped" or is_restarting):
+                    return (
+                        f"--overwrite-copy: {name} is running, and would mix its old files into "
+                        f'{self._label(content, path)}. Run "lxd-node compose stop" first'
+                    )
+        return ""
+
+    def _choices_in(self, content: Content) -> dict[str, Choice]:
+        """Return the user's choices for a copy, by relative path."""
+        return {
+            "" if path == content.path else paths.relative(path, content.path): choice
+            for path, choice in self._choices.items()
+            if paths.is_below(path, content.path)
+        }
 
     def _compare(self, files: _VolumeFiles, content: Content, record: dict[str, Entry]) -> Comparison:
         try:
@@ -211,11 +238,9 @@ class Copies:
         ignored = invalid | {
             path for parent in content.excluded for path in record if path != parent and edits.is_within(path, parent)
         }
-        choices = {
-            "" if path == content.path else paths.relative(path, content.path): choice
-            for path, choice in self._choices.items()
-            if paths.is_below(path, content.path)
-        }
+        choices = self._choices_in(content)
+        if "overwrite" in choices.values():  # The local files do not say what these directories should have.
+            choices |= dict.fromkeys(content.excluded, "keep")
         before, after = ({path: side[path] for path in side if path not in ignored} for side in (record, local))
         comparison = edits.compare(before, after, content.origin, files.observe, choices)
         if comparison.withheld:
@@ -223,7 +248,7 @@ class Copies:
             can_delete = comparison.withheld != [""]  # The services need something to mount.
             self.notes.append(
                 f"missing here, but not deleted from the copy: {self._listed(content, comparison.withheld)}. "
-                + (f'"up --overwrite-copy {common}" deletes that, and ' if can_delete else "")
+                + ('"up --overwrite-copy PATH" deletes one of those paths, and ' if can_delete else "")
                 + f'"up --keep-copy {common}" ends this note'
             )
         return replace(comparison, record=comparison.record | {path: record[path] for path in ignored & record.keys()})
@@ -235,7 +260,8 @@ class Copies:
         return [
             f"Changed both here and by a service: {self._listed(content, comparison.conflicts)}. "
             f'Run "up --keep-copy {common}" to keep what the service has written and ignore your edits there, '
-            f'or "up --overwrite-copy {common}" to replace it. For a database, name its whole directory'
+            'or "up --overwrite-copy PATH" for each path that is to be as it is here. In a directory, that also '
+            "deletes what the service has added. For a database, name its whole directory"
         ]
 
     def _label(self, content: Content, path: str) -> str:

@@ -207,7 +207,7 @@ def _new_outside_uses(stack: Stack, site: Site) -> list[str]:
 @click.option("--no-bind", multiple=True, metavar="PATH", help="From now on, mount a copy of this path again.")
 @click.option("--keep-copy", multiple=True, metavar="PATH", help="Ignore the present local edits in this path.")
 @click.option(
-    "--overwrite-copy", multiple=True, metavar="PATH", help="Apply the local edits in this path, despite conflicts."
+    "--overwrite-copy", multiple=True, metavar="PATH", help="Replace this path in its copy with the local one."
 )
 @click.option("--dry-run", is_flag=True, help="Only show the plan.")
 @click.option(

@@ -15,7 +15,7 @@ from typing import Literal, NamedTuple
 
 _ATTRIBUTES = ("uid", "gid", "mode")
 Choice = Literal["keep", "overwrite"]
-"""Whose file wins: that in the copy, or the local one."""
+"""Which side wins. With `overwrite`, a path in the copy becomes equal to the local one, whoever has changed it."""
 
 
 class Entry(NamedTuple):
@@ -169,8 +169,11 @@ class _Merge:
         for path, new in self._local.items():
             known = self._record.get(path)
             is_edited = known is None or not _is_same(known, new) or _changed_attributes(known, new)
-            if is_edited and self._choice(path) != "keep":
+            choice = self._choice(path)
+            if choice == "overwrite" or (is_edited and choice is None):
                 self._write(path, known, new)
+            if choice == "overwrite" and _is_directory(new):
+                self._remove_additions(path)
         deletions = [self._deletions[path] for path in sorted(self._deletions, reverse=True)]
         writes = [self._writes[path] for path in sorted(self._writes)]
         return Comparison(deletions + writes, sorted(self._conflicts), sorted(self._withheld), record)
@@ -239,8 +242,15 @@ class _Merge:
             self._deletions[path] = Edit(path, present, None)
         return is_empty
 
+    def _remove_additions(self, path: str) -> None:
+        """Delete what only the volume has in a directory. Half of an old database would corrupt the new one."""
+        listing = self._observe(path, 0, True) if _is_directory(self._present(path)) else None
+        for child in (join(path, name) for name in (listing.names if listing else ())):
+            if child not in self._local and self._choice(child) == "overwrite" and (found := self._present(child)):
+                self._remove(child, found)
+
     def _write(self, path: str, base: Entry | None, new: Entry) -> None:
-        """Handle a path that was added or changed locally."""
+        """Handle a path that was added or changed locally, or is to be overwritten."""
         present = self._present(path)
         is_forced = self._choice(path) == "overwrite"
         attributes = _changed_attributes(base, new) if base else {}

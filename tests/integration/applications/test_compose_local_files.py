@@ -87,14 +87,18 @@ def test_edits_reach_the_copy_and_spare_what_services_wrote(
         (path.parent / name).write_text("mine")
     refusal = compose(api, path, "up", succeeds=False)
     assert "./site/new dir, ./site/page" in refusal and "--keep-copy ./app.conf" in refusal
+    choices = ("--keep-copy=app.conf", "--overwrite-copy=./site/page", "--overwrite-copy=./site/new dir")
+    assert "edit-web is running" in compose(api, path, "up", *choices, succeeds=False)
     compose(api, path, "stop")
-    compose(api, path, "up", "--keep-copy=app.conf", "--overwrite-copy=./site")
+    compose(api, path, "up", *choices)
     seen = run_in(api, "edit-web", "cd /site; cat /etc/app.conf page new*/a table; wc -c <part/a")
     assert seen.split() == ["theirs", "mineminerow", "3000000"]
+    run_in(api, "edit-web", "echo theirs >/site/run")
 
     compose(api, path, "down")
     (site / "page").write_text("down")
-    compose(cluster[2], path, "up")
+    compose(cluster[2], path, "up", "--overwrite-copy=site")
+    assert run_in(api, "edit-web", "cat /site/run; ls /site | xargs") == "link new dir page part run twin"
     fresh = write_stack(tmp_path / "checkout/edit", {"services": services}, {"site/page": "down"})
     output = compose(api, fresh, "up")
     assert "Nothing to change" in output and "not deleted from the copy" in output

@@ -118,14 +118,20 @@ def test_new_content_keeps_the_owner_that_the_service_has_set() -> None:
         ({"a": "keep"}, "!d"),
         ({"": "keep"}, ""),
         ({"a": "overwrite", "d": "keep"}, "+a +b"),
-        ({"": "overwrite"}, "-d/y -d/x -d +a +b"),
-        ({"": "overwrite", "d/y": "keep"}, "-d/x +a +b"),
+        ({"": "overwrite"}, "-e -d/y -d/x -d +a +b +c"),
+        ({"": "overwrite", "c": "keep", "d/y": "keep"}, "-e -d/x +a +b"),
     ],
 )
 def test_choice_resolves_a_conflict_for_good(choices: dict[str, Choice], expected: str) -> None:
     comparison = compare(tree("a=1 b=1 c=1 d/x=1"), "a=2 b=2 c=1", "a=3 b=1 c=3 d/x=1 d/y=1 e=1", choices)
     assert outcome(comparison) == expected
     assert edits.decode(edits.encode(comparison.record)) == tree("a=2 b=2 c=1")
+
+
+def test_overwritten_directory_equals_the_local_one_even_without_an_edit() -> None:
+    local = "db/a=1 db/b=1 db/c/d=1 other=1"
+    comparison = compare(tree(local), local, "db/a=2 db/c/d=1 db/c/new/x=1 other=2 log=1", {"db": "overwrite"})
+    assert outcome(comparison) == "-db/c/new/x -db/c/new +db/a +db/b"
 
 
 def test_scan_reads_only_files_that_have_changed(tmp_path: Path) -> None:
