@@ -5,7 +5,8 @@ plan has exactly the steps that are left.
 """
 
 import json
-from collections.abc import Collection
+import shlex
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import PurePosixPath
@@ -25,6 +26,7 @@ from lxdnode.node.cli.compose.model import (
     PENDING,
     RESUME,
     SERVICE,
+    SOURCE,
     STACK,
     Json,
     Owner,
@@ -244,6 +246,34 @@ def _second_writers(stack: Stack, site: Site) -> list[str]:
     ]
 
 
+def _abandoned_copies(stack: Stack, site: Site) -> list[str]:
+    """Return a problem for each mount that would change from its data to a new copy, as after a renaming.
+
+    The local files lack what the service has written, so it would return to the state of its first day.
+    """
+
+    def copy_at(devices: Devices, volumes: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
+        named = ((device, device.get("source", "").split("/")) for device in devices.values())
+        found = ((device["path"], source[1]) for device, source in named if source[2:3] == [FILES])
+        return {path: name for path, name in found if SOURCE in volumes.get(name, {})}
+
+    present = {name: volume["config"] for name, volume in site.volumes.items()}
+    new = {name: volume.config for name, volume in stack.volumes.items() if name not in site.volumes}
+    problems = []
+    for service in stack.services:
+        before = copy_at(site.instances.get(stack.owner.instance_name(service.name), {}).get("devices", {}), present)
+        for path, name in copy_at(service.devices, new).items():
+            if (old := before.get(path)) and old not in stack.volumes:
+                setting = shlex.quote(f"{SOURCE}={new[name][SOURCE]}")
+                problems.append(
+                    f'{service.name} has its data for {path} in the volume "{old}", and ./{new[name][SOURCE]} lacks '
+                    f'what it has written. If you have only renamed the directory, run "lxc storage volume set '
+                    f'{site.volumes[old]["pool"]} {old} {setting} --project {stack.owner.project}". '
+                    'For a new copy, run "lxd-node compose down" first'
+                )
+    return problems
+
+
 def has_completed(instance: Json) -> bool:
     """Return whether the instance of a job has exited with status 0 since it was last changed."""
     is_stopped = instance["status"] == "Stopped"
@@ -328,10 +358,11 @@ def up(stack: Stack, site: Site, *, remove_orphans: bool = False) -> list[Step]:
     """Return the steps that bring up a stack, in their order.
 
     Raises:
-        Refused: A name belongs to something else, what must be on one member is on several, or an orphan has
-            the data of a new service.
+        Refused: A name belongs to something else, what must be on one member is on several, an orphan has
+            the data of a new service, or a service would lose its data for a new copy.
     """
-    problems = _conflicts(stack, site) + ([] if remove_orphans else _second_writers(stack, site))
+    problems = _conflicts(stack, site) + _abandoned_copies(stack, site)
+    problems += [] if remove_orphans else _second_writers(stack, site)
     if problems:
         raise Refused(problems)
     owner = stack.owner

@@ -215,6 +215,16 @@ def test_data_of_a_bind_mount_stays_in_use_when_the_outer_mount_is_removed() -> 
     assert disks(stack_of(services, brought_up(before))) == disks(before)
 
 
+def test_renamed_directory_does_not_return_a_service_to_its_first_data() -> None:
+    site = brought_up(stack_of({"db": {"volumes": ["/shop/data:/db"]}}))
+    renamed = {"db": {"volumes": ["/shop/state:/db"]}}
+    [(name, volume)] = site.volumes.items()
+    with pytest.raises(Refused, match=f"lxc storage volume set fast {name} user.compose.source=state"):
+        plan.up(stack_of(renamed, site), site)
+    volume["config"]["user.compose.source"] = "state"
+    assert plan.up(stack_of(renamed, site), site) == []
+
+
 def test_new_outer_bind_mount_does_not_replace_data_with_the_local_files() -> None:
     services = {"db": {"volumes": ["/shop/data/db:/db"]}}
     site = brought_up(stack_of(services))
