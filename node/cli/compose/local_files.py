@@ -12,7 +12,7 @@ import os
 import socket
 import stat
 import tarfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
@@ -85,7 +85,7 @@ class LocalFiles:
 
 @cache
 def _version(content: Content) -> str:
-    digest = hashlib.sha256(repr(content.owner).encode())
+    digest = hashlib.sha256(repr((content.owner, content.excluded)).encode())
     if not content.path:  # Slowly, because whoever lists the volumes could otherwise try many passwords.
         return hashlib.scrypt(os.fsencode(content.text), salt=digest.digest(), n=2**14, r=8, p=1).hex()
     for name, path, status in _walk(content):
@@ -178,7 +178,7 @@ def pack(content: Content, volume: str, config: Mapping[str, str], count: Callab
 
 def _pack_volume(content: Content, count: Callable[[int], None]) -> Iterator[bytes]:
     top = "backup/volume"
-    if content.origin or not (content.path and Path(content.path).is_dir()):
+    if content.origin or not content.path or Path(content.path).is_file():
         yield _member(top, None, (0, 0, 0o755))
         top += f"/{FILES if content.origin else FILE}"
     if not content.path:
@@ -186,11 +186,19 @@ def _pack_volume(content: Content, count: Callable[[int], None]) -> Iterator[byt
         return
     record = dict[str, Entry]()
     yield from _pack_files(content, top, record, count)
+    for name in () if content.origin else _missing_mount_points(content, record):
+        yield _member(f"{top}/{name}".rstrip("/"), None, (0, 0, 0o755))
     if content.origin and not record:
         yield _member(top, None, (0, 0, 0o755))
         record[""] = edits.CREATED_DIRECTORY
     if content.origin:
         yield _member(f"backup/volume/{RECORD}", edits.encode(record), (0, 0, 0o600))
+
+
+def _missing_mount_points(content: Content, packed: Collection[str]) -> list[str]:
+    """Return the excluded directories that do not exist, with their parents. A read-only mount cannot add them."""
+    parts = [path.split("/") for path in content.excluded]
+    return sorted({"/".join(names[:count]) for names in parts for count in range(len(names) + 1)}.difference(packed))
 
 
 def _pack_files(content: Content, top: str, record: dict[str, Entry], count: Callable[[int], None]) -> Iterator[bytes]:

@@ -58,6 +58,8 @@ class Mounts:
         self._findings = findings
         self.volumes: dict[str, Volume] = {}
         self._outside: dict[str, set[str]] = {name: set() for name in self._services}
+        self._inner: dict[str, dict[str, str]] = {name: {} for name in self._services}
+        """By service, the writable copies that lie within its read-only ones, by where it would see them."""
         self._entries = {name: self._read_mounts(name) for name in self._services}
         self._binds = [entry for entries in self._entries.values() for entry in entries if entry["type"] == "bind"]
         self._copied = self._recorded(SOURCE)
@@ -169,6 +171,11 @@ class Mounts:
                     host_disks[f"{_HOST_DISK}{digest(mount['path'])}"] = mount
                 else:
                     mounts.append(mount)
+        own = [mount.path for mount in mounts] + [disk["path"] for disk in host_disks.values()]
+        for target, top in self._inner[name].items():  # The local files there lack what the services have written.
+            if target not in own:
+                with self._findings.at(name, "volumes"):
+                    mounts.append(self._writable_bind(top, top, target, read_only=True))
         for text in settings.listed(service.get("tmpfs")):
             with self._findings.at(name, "tmpfs"):
                 mounts.append(settings.tmpfs(text))
@@ -323,17 +330,24 @@ class Mounts:
         writable = [path for path in writable if self._is_local(path) and not _is_in_any(path, self.bound)]
         # The data is in the volume that it was first copied to, even if that mount has left the file.
         outer = [path for path in (*writable, *self._copied) if is_local and paths.is_below(source, path)]
-        for path in self.bound if outer else (*writable, *self.bound):
+        for path in self.bound:
             if paths.is_below(path, source):
                 self._findings.notes.append(f"{name}: {target} does not show what the services write to {path}")
         if outer:
             return self._writable_bind(min(outer, key=len), source, target, read_only)
         if not is_local and written not in _TIME_ZONE:
             self._outside[name].add(f"reads {source}")
-        return self._copy(name, target, None if kind == "missing" else self._content(source))
+        inner = sorted(path for path in {*writable, *self._copied} if is_local and paths.is_below(path, source))
+        inner = [
+            path for path in inner if not _is_in_any(path, {*inner, *self.bound} - {path}) and path not in self.bound
+        ]
+        for path in inner:
+            self._inner[name][str(PurePosixPath(target, paths.relative(path, source)))] = path
+        return self._copy(name, target, None if kind == "missing" and not inner else self._content(source, inner))
 
-    def _content(self, path: str) -> Content:
-        excluded = (paths.relative(bound, path) for bound in self.bound if paths.is_below(bound, path))
+    def _content(self, path: str, covered: Iterable[str] = ()) -> Content:
+        """Return a local path without the bound paths in it, and without those that other mounts have `covered`."""
+        excluded = (paths.relative(inner, path) for inner in (*self.bound, *covered) if paths.is_below(inner, path))
         return Content(path, excluded=tuple(excluded))
 
     def _host_disk(self, name: str, source: str, target: str, read_only: bool) -> dict[str, str]:

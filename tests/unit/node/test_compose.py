@@ -230,8 +230,15 @@ def test_new_outer_bind_mount_does_not_replace_data_with_the_local_files() -> No
     site = brought_up(stack_of(services))
     with pytest.raises(Refused, match="would hide the data of /shop/data/db"):
         stack_of(services | {"tool": {"volumes": ["/shop:/all"]}}, site)
-    (note,) = stack_of(services | {"backup": {"volumes": ["/shop/data:/all:ro"]}}, site).notes
-    assert note == "backup: /all does not show what the services write to /shop/data/db"
+
+
+@pytest.mark.parametrize("is_active", [True, False])
+def test_read_only_mount_shows_what_services_write_within_it(is_active: bool) -> None:
+    services = {"db": {"volumes": ["/shop/data/db:/db"]}}
+    before = stack_of(services)
+    backup = {"backup": {"volumes": ["/shop/data:/all:ro"]}}
+    inner = disks(stack_of(backup | (services if is_active else {}), brought_up(before)))["/all/db"]
+    assert (inner["source"], inner["readonly"]) == (disks(before)["/db"]["source"], "true")
 
 
 def test_read_only_files_tie_nothing_together() -> None:
