@@ -10,7 +10,7 @@ import click
 
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.compose import copies, plan
-from lxdnode.node.cli.compose.model import IMAGE, PENDING, PULLED, Json, Service, Site, Stack, Volume
+from lxdnode.node.cli.compose.model import IMAGE, PENDING, PULLED, UNFINISHED, Json, Service, Site, Stack, Volume
 from lxdnode.node.cli.compose.plan import Step
 from lxdnode.node.cli.compose.project import POLL_INTERVAL, Project, while_busy
 from lxdnode.node.cli.oci_images import image_source
@@ -176,7 +176,7 @@ class Executor:
         # If `up` ends before the volumes are attached, nothing may start the service without its data.
         bare = replace(
             service,
-            config=service.config | {"security.protection.start": "true"},
+            config=service.config | {UNFINISHED: "true"},
             devices={name: device for name, device in service.devices.items() if "pool" not in device},
         )
         config = {IMAGE: service.image}
@@ -260,7 +260,8 @@ class Executor:
         """Return whether a service has exited with 0, or raise ApiError if it has failed for good."""
         instance = self._project.get("instances", service.instance)
         failure = instance.get("failure") or {}
-        if failure.get("is_restarting") and failure["restarts"] < _MAX_RESTARTS:
+        is_retried = failure.get("is_restarting") or (failure and instance["status"] != "Stopped")
+        if is_retried and failure["restarts"] < _MAX_RESTARTS:
             return False
         status = _exit_status(instance)
         if status or (failure and status == 0):

@@ -24,6 +24,8 @@ PULLED = "user.compose.pulled"
 """The fingerprint of another image that a pull has found for the service."""
 DEPENDS_ON = "user.compose.depends_on"
 """The `Dependency` on each other service, as JSON. With this key, `start` and `restart` need no Compose file."""
+UNFINISHED = "security.protection.start"
+"""The daemon's own key, which keeps a new instance from starting until its volumes are attached."""
 KEYS = "user.compose.keys"
 DEVICES = "user.compose.devices"
 """The keys and the devices that come from the file, as JSON lists. Any others are the user's, and are kept."""
@@ -225,6 +227,7 @@ class Service:
         volumes: The names of the volumes that it mounts, including external ones.
         uses_host: It mounts a path of the client's host, which ties the whole stack to that member.
         is_one_off: The instance is the temporary container of `compose run`.
+        stays_stopped: The instance is created, but not started, and its ports are not published.
     """
 
     name: str
@@ -238,6 +241,7 @@ class Service:
     volumes: tuple[str, ...] = ()
     uses_host: bool = False
     is_one_off: bool = False
+    stays_stopped: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

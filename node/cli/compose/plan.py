@@ -74,6 +74,12 @@ def other_instances(owner: Owner, site: Site) -> dict[str, Json]:
     return {found["name"]: found for found in in_stack if not owner.owns(found) and not found.get("ephemeral")}
 
 
+def _deletable_instances(owner: Owner, site: Site) -> dict[str, Json]:
+    """Return what `down` deletes. The one-off of an offline member is left to that member, for when it returns."""
+    reachable = {name: found for name, found in one_offs(owner, site).items() if found["status"] != "Error"}
+    return reachable | owned_instances(owner, site)
+
+
 def one_offs(owner: Owner, site: Site) -> dict[str, Json]:
     """Return the temporary containers that run beside a stack, by name."""
     ephemeral = (found for found in site.instances.values() if found.get("ephemeral"))
@@ -329,7 +335,7 @@ def _service_steps(stack: Stack, service: Service, site: Site, restarted: set[st
         restarted: The names of the services that earlier steps restart. This service is added if it is one.
     """
     instance = site.instances.get(service.instance)
-    start = [] if service.is_one_off else [Step("start", "instance", service.instance)]
+    start = [] if service.stays_stopped else [Step("start", "instance", service.instance)]
     if instance is None:
         return start
     steps = []
@@ -463,7 +469,7 @@ def networks_in_use(owner: Owner, site: Site) -> dict[str, list[str]]:
     Deleting a network would delete the forwards that the user has added to it.
     """
     own = _all_forwards(owner, site)
-    instances = owned_instances(owner, site) | one_offs(owner, site)
+    instances = _deletable_instances(owner, site)
     found = {}
     for name, network in site.networks.items():
         paths = (urlsplit(url).path.split("/") for url in network.get("used_by") or ())
@@ -492,6 +498,6 @@ def down(owner: Owner, site: Site, *, with_data: bool, external: Collection[str]
     site = replace(site, volumes={name: one for name, one in site.volumes.items() if name not in external})
     return [
         *(Step("delete", "forward", forward["listen_address"]) for forward in _all_forwards(owner, site)),
-        *(Step("delete", "instance", name) for name in one_offs(owner, site) | owned_instances(owner, site)),
+        *(Step("delete", "instance", name) for name in _deletable_instances(owner, site)),
         *_cleanup(owner, site, with_data=with_data),
     ]

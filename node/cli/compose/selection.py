@@ -2,7 +2,7 @@
 
 import json
 import shlex
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Sequence, Set
 from dataclasses import replace
 
 from lxdnode.drivers.oci.invocation import TOOLS
@@ -13,7 +13,9 @@ from lxdnode.node.cli.compose.model import (
     ADDRESS,
     COPY,
     DEPENDS_ON,
+    KEYS,
     SERVICE,
+    UNFINISHED,
     Dependency,
     Json,
     Owner,
@@ -67,7 +69,8 @@ def check_names(known: Collection[str], names: Collection[str]) -> None:
 def named(stack: Stack, site: Site, names: Collection[str], *, with_needed: bool) -> Stack:
     """Return the part of a stack for the services with some names, or all of it if there are no names."""
     if not names:
-        return stack
+        instances = {service.instance for service in stack.services}
+        return replace(stack, forward=_narrowed_forward(stack, site, instances, stack.inactive))
     check_names([service.name for service in stack.services], names)
     chosen = with_dependencies(stack.services, names) if with_needed else names
     return narrowed(stack, site, [service for service in stack.services if service.name in chosen])
@@ -77,7 +80,8 @@ def narrowed(stack: Stack, site: Site, services: Sequence[Service]) -> Stack:
     """Return a stack with only some services and what they use. The other services and their ports are left alone."""
     instances = {service.instance for service in services}
     left = {service.instance for service in stack.services} - instances
-    forward = _narrowed_forward(stack, site, instances, left)
+    started = {service.instance for service in services if not service.stays_stopped}
+    forward = _narrowed_forward(stack, site, started, left | stack.inactive)
     volumes = {name for service in services for name in service.volumes}
     networks = {device.get("network") for service in services for device in service.devices.values()}
     networks.add(forward["network"] if forward else None)
@@ -91,7 +95,8 @@ def narrowed(stack: Stack, site: Site, services: Sequence[Service]) -> Stack:
     )
 
 
-def _narrowed_forward(stack: Stack, site: Site, instances: set[str], left: set[str]) -> Json | None:
+def _narrowed_forward(stack: Stack, site: Site, instances: Set[str], left: Set[str]) -> Json | None:
+    """Return a forward with the wanted ports of some instances, and the present ports of those `left` alone."""
     present = next(iter(plan.own_forwards(stack.owner, site)), None)
     ports = [port for port in plan.bound_ports(present) if port.get("target_instance") in left] if present else []
     ports += [port for port in stack.forward["ports"] if port["target_instance"] in instances] if stack.forward else []
@@ -99,6 +104,31 @@ def _narrowed_forward(stack: Stack, site: Site, instances: set[str], left: set[s
     if not (base and ports):
         return None
     return {key: base[key] for key in ("network", "listen_address", "config")} | {"ports": ports}
+
+
+def for_run(stack: Stack, site: Site, service: Service, instance: str, *, with_needed: bool) -> Stack:
+    """Return the part of a stack that `compose run` needs. Its last service is the one-off with the name `instance`.
+
+    A service that has no instance gets a stopped one if nothing else would mount its data. Only then is that data
+    moved, replicated and backed up with the stack.
+    """
+    needed = with_dependencies(stack.services, service.after) if with_needed else set()
+    services = [found for found in stack.services if found.name in needed]
+    one_off = as_one_off(stack, service, instance)
+    devices = (found["devices"].values() for found in plan.owned_instances(stack.owner, site).values())
+    mounted = {part for disks in devices for disk in disks for part in disk.get("source", "").split("/")}
+    mounted.update(name for found in services for name in found.volumes)
+    data = {name for name in one_off.volumes if name in stack.volumes and COPY not in stack.volumes[name].config}
+    if (service.instance not in site.instances and data - mounted) or _is_unfinished(service, site):
+        config = {key: value for key, value in service.config.items() if key != "boot.autostart"}
+        services.append(replace(service, config=config, stays_stopped=True))
+    return narrowed(stack, site, [*services, one_off])
+
+
+def _is_unfinished(service: Service, site: Site) -> bool:
+    """Return whether the instance of a service has been created, but has not got its volumes yet."""
+    config = site.instances.get(service.instance, {}).get("config", {})
+    return UNFINISHED in json.loads(config.get(KEYS) or "[]")
 
 
 def as_one_off(stack: Stack, service: Service, instance: str) -> Service:
@@ -124,6 +154,7 @@ def as_one_off(stack: Stack, service: Service, instance: str) -> Service:
         volumes=tuple(name for name in service.volumes if name not in anonymous),
         is_job=False,
         is_one_off=True,
+        stays_stopped=True,
     )
 
 

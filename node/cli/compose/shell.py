@@ -113,15 +113,16 @@ def run(
         nonlocal original
         selection.check_names([found.name for found in stack.services], [service])
         original = next(found for found in stack.services if found.name == service)
-        needed = set() if no_deps else selection.with_dependencies(stack.services, original.after)
-        dependencies = [found for found in stack.services if found.name in needed]
-        return selection.narrowed(stack, site, [*dependencies, selection.as_one_off(stack, original, name)])
+        return selection.for_run(stack, site, original, name, with_needed=not no_deps)
 
     with _deleting(project, name):
         with redirect_stdout(sys.stderr):  # The command's output may be a dump.
             site = project.observe()
             survey = deployment.Survey(target, site, select, services=[service], volume_size=volume_size)
             stack, site, steps = survey(site)
+            for note in (note for note in stack.notes if note.startswith(f"{service}: ")):
+                click.echo(escape_unprintable(f"Note: {note}"))
+            survey.show_copies(stack)
             survey.show_notes(stack, site)
             for step in steps:  # Creating and starting are what the user expects.
                 if step.action not in ("create", "start"):

@@ -398,6 +398,8 @@ class _Translation:
         public = [name for name, ports in self._ports.items() if any(map(self._is_forwarded, ports))]
         if not self._has_networks:
             raise ValueError("the project cannot have forwards. Use one with features.networks=true")
+        if not public and self._document.get(INACTIVE) and self._site.forwards:
+            return ""  # The address may serve only the services of inactive profiles.
         if not public:
             raise ValueError("no service publishes a port on all addresses. Add one to ports")
         common = set.intersection(*(set(_memberships(self._services[name])) for name in public))

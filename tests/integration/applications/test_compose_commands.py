@@ -62,7 +62,7 @@ def test_commands_of_a_manual(cluster: Cluster, base: dict[str, Any], tmp_path: 
     script = "echo $MODE $(id -un) $PWD $(wget -qO- db) | tee /data/admin; echo warning >&2; cat; exit 3"
     done = attempt(api, path, variables, "run", "--rm", "web", "sh", "-c", script, stdin=b"\0\r\n")
     assert (done.returncode, done.stdout) == (3, b"live postgres /tmp shell\n\0\r\n"), done
-    assert done.stderr.endswith(b"warning\n") and statuses(api, path) == {"wiki-db": "Running"}
+    assert done.stderr.endswith(b"warning\n") and statuses(api, path) == {"wiki-db": "Running", "wiki-web": "Stopped"}
 
     compose(cluster[2], path, variables, "up", "-d", "web")
     assert (
@@ -90,6 +90,23 @@ def test_commands_of_a_manual(cluster: Cluster, base: dict[str, Any], tmp_path: 
     api.lxc("config", "set", "wiki-web", "user.compose.service=web\x1b]52;c;aWQK\x07")  # This would set the clipboard.
     printed = api.command("compose", "logs", "--name=wiki").stdout
     assert b" | 5" in printed and b"\x1b" not in printed
+    compose(api, path, "down", "--volumes")
+
+
+def test_backup_service_reads_live_data_and_keeps_its_dumps(
+    cluster: Cluster, base: dict[str, Any], tmp_path: Path
+) -> None:
+    api = cluster[1]
+    backup = base | {"profiles": ["tools"], "volumes": ["./data:/source:ro", "./dumps:/dumps"]}
+    path = write_stack(tmp_path / "job", {"services": {"db": base | {"volumes": ["./data/db:/db"]}, "backup": backup}})
+    compose(api, path, "up", "--protect")
+    run_in(api, "job-db", "echo live >/db/rows")
+    assert b"./dumps" in attempt(api, path, "run", "--rm", "backup", "cp", "/source/db/rows", "/dumps").stderr
+    assert "no service mounts" not in compose(api, path, "up")
+    location = api.get("/1.0/instances/job-db")["location"]
+    api.command("move", "job", "--target", next(member.name for member in cluster.members if member.name != location))
+    assert compose(api, path, "run", "--rm", "backup", "cat", "/dumps/rows") == "live\n"
+    assert statuses(api, path) == {"job-backup": "Stopped", "job-db": "Running"}
     compose(api, path, "down", "--volumes")
 
 

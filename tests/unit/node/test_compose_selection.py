@@ -6,7 +6,7 @@ import pytest
 
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.compose import plan, selection
-from lxdnode.node.cli.compose.model import PULLED, Json
+from lxdnode.node.cli.compose.model import INACTIVE, PULLED, Json
 from tests.harness.compose_plans import AFTER_JOB, OWNER, SITE, brought_up, disks, image_of, outline, stack_of
 
 ADDRESS = "192.0.2.1"
@@ -45,6 +45,34 @@ def test_services_that_are_not_named_keep_their_instances_and_ports(address: str
     assert [step for step in steps if not step.endswith(("forward", "shop-web"))] == []
     assert stack.forward and stack.forward["listen_address"] == ADDRESS
     assert [port["listen_port"] for port in stack.forward["ports"]] == ["25", "81"][: 1 + bool(address)]
+
+
+@pytest.mark.parametrize("active", ["db", "web"])
+def test_service_of_an_inactive_profile_keeps_its_port(active: str) -> None:
+    services = {name: SERVICES[name] | {"depends_on": None} for name in (active, "mail")}
+    site = brought_up(stack_of(services, address=ADDRESS))
+    stack = stack_of({active: services[active]}, site, {INACTIVE: ["mail"]}, address=ADDRESS)
+    assert plan.up(selection.named(stack, site, [], with_needed=True), site) == []
+    assert outline(plan.up(selection.for_run(stack, site, stack.services[0], "run", with_needed=True), site)) == [
+        "create run"
+    ]
+
+
+@pytest.mark.parametrize(("volume", "created"), [("rows", ["run"]), ("dumps", ["shop-tool", "run", "volume"])])
+def test_run_gives_new_data_an_instance_that_keeps_it_in_the_stack(volume: str, created: list[str]) -> None:
+    site = brought_up(stack_of({"db": SERVICES["db"]}))
+    stack = stack_of({"db": SERVICES["db"], "tool": {"volumes": [f"{volume}:/data"], "restart": "always"}}, site)
+    stack = selection.for_run(stack, site, stack.services[1], "run", with_needed=True)
+    assert outline(plan.up(stack, site)) == [f"create {name}" for name in created]
+    assert not any("boot.autostart" in service.config for service in stack.services)
+
+
+@pytest.mark.parametrize(("status", "deleted"), [("Running", ["run", "shop-db"]), ("Error", ["shop-db"])])
+def test_down_does_not_wait_for_the_one_off_of_an_offline_member(status: str, deleted: list[str]) -> None:
+    site = brought_up(stack_of({"db": {}}))
+    one_off = {"name": "run", "ephemeral": True, "status": status, "config": {"stack.name": "shop"}}
+    steps = plan.down(OWNER, replace(site, instances={**site.instances, "run": one_off}), with_data=False)
+    assert [step.name for step in steps if step.kind == "instance"] == deleted
 
 
 def test_unknown_service_is_refused() -> None:
