@@ -664,6 +664,7 @@ def _plan_member_move(
         others: The rest of its group, which moves with it by a restart.
     """
     group = [instance, *others]
+    move_volumes.check_no_host_paths(group)
     live = live and not others
     view = request.node.store.view()
     requestor = request.caller.author

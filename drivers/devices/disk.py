@@ -59,6 +59,11 @@ def initial_volume_config(device: Device) -> dict[str, str]:
     return {name.removeprefix("initial."): device[name] for name in names if device[name]}
 
 
+def mounts_host_path(device: Device) -> bool:
+    """Return whether a device is a disk whose source is a path of the host."""
+    return device.get("type") == "disk" and not device.get("pool") and device.get("source", "").startswith("/")
+
+
 def attaches_volume(device: Device) -> bool:
     """Return whether a device is a disk that attaches a custom volume."""
     return device.get("type") == "disk" and bool(device.get("pool") and device.get("source"))

@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 
+from lxdnode.drivers.devices.disk import mounts_host_path
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances import failover_policy, groups
@@ -114,6 +115,18 @@ def carried(
             found[id] = [*parts, VolumeRef(id, pool, Kind.CUSTOM, to_driver_volume(volume).name)]
     _check_namesakes_attachable(view, instance, target)
     return [found[id] for id in sorted(found)]
+
+
+def check_no_host_paths(group: Iterable[Expanded]) -> None:
+    """Raise Invalid if an instance of a stack mounts a path of its host. Another member may have stale files there."""
+    for instance in group:
+        is_portable = instance.config.get("cluster.evacuate") in ("migrate", "live-migrate")
+        paths = sorted(device["source"] for device in instance.devices.values() if mounts_host_path(device))
+        if paths and stacks.name_of(instance.record) and not is_portable:
+            raise Invalid(
+                f'Cannot move the stack "{stacks.name_of(instance.record)}": {instance.name} mounts {paths[0]} of its '
+                f"host. If every member has the same files there, set cluster.evacuate=migrate on {instance.name}"
+            )
 
 
 def check_whole_stack(view: View, instance: Expanded, target: int, group: Collection[str]) -> None:

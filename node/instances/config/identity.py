@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from lxdnode.drivers.config import split_list, without_empty
-from lxdnode.drivers.devices.disk import attaches_volume
+from lxdnode.drivers.devices.disk import attaches_volume, mounts_host_path
 from lxdnode.drivers.network import dns_aliases
 from lxdnode.drivers.network.allocation import NONE
 from lxdnode.node.instances.config.volatile import PREFIX, UUID
@@ -90,14 +90,18 @@ def keep_present(
 
 
 def with_read_only_volumes(devices: _Devices, writable: Collection[str] = ()) -> Devices:
-    """Return the devices for a copy of a stack's instance, with its custom volumes read-only.
+    """Return the devices for a copy of a stack's instance, with its custom volumes and host paths read-only.
 
     The copy would otherwise run a second database server on the live files. The devices in `writable` stay as they are.
     """
     return {
-        name: {**device, "readonly": "true"} if attaches_volume(device) and name not in writable else dict(device)
+        name: {**device, "readonly": "true"} if _has_data(device) and name not in writable else dict(device)
         for name, device in devices.items()
     }
+
+
+def _has_data(device: Mapping[str, str]) -> bool:
+    return attaches_volume(device) or mounts_host_path(device)
 
 
 def comes_from_stack(present: Expanded, config: Mapping[str, str]) -> bool:
@@ -108,7 +112,7 @@ def comes_from_stack(present: Expanded, config: Mapping[str, str]) -> bool:
 def keep_present_volumes(present: Expanded, devices: _Devices) -> Devices:
     """Return the devices for a refreshed copy of a stack's instance. Its disks stay, and new ones are read-only."""
     own = present.record.devices
-    kept = {name: dict(own[name]) for name, device in devices.items() if attaches_volume(device) and name in own}
+    kept = {name: dict(own[name]) for name, device in devices.items() if _has_data(device) and name in own}
     return with_read_only_volumes(devices) | kept
 
 

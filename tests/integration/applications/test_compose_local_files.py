@@ -136,6 +136,11 @@ def test_bound_path_is_shared_with_the_host_until_that_is_undone(
     (inbox / "letter").write_text("dear")
     assert run_in(api, "scan-web", "cat /consume/letter") == "dear"
     assert "Nothing to change" in compose(api, path, "up", "web")
+    assert f"mounts {inbox} of its host" in api.command("move", "scan", "--target=m3", check=False).stderr.decode()
+    api.lxc("copy", "scan-web", "twin", "--target=m2")
+    disks = api.get("/1.0/instances/twin")["devices"].values()
+    assert [disk["readonly"] for disk in disks if disk.get("source") == str(inbox)] == ["true"]
+    api.lxc("delete", "twin")
     compose(api, path, "down")
     assert "A stack runs on one member" in compose(cluster[1], path, "up", succeeds=False)
     compose(api, path, "run", "web", "mv", "/consume/letter", "/consume/read")
