@@ -216,11 +216,18 @@ class Copies:
         return ""
 
     def _choices_in(self, content: Content) -> dict[str, Choice]:
-        """Return the user's choices for a copy, by relative path."""
-        return {
+        """Return the user's choices for a copy, by relative path. Only its mounted parts are overwritten."""
+        given = {
             "" if path == content.path else paths.relative(path, content.path): choice
             for path, choice in self._choices.items()
             if paths.is_below(path, content.path)
+        }
+        parts = content.mounted
+        inherited = {part: given[path] for path in sorted(given) for part in parts if edits.is_within(part, path)}
+        return inherited | {
+            path: choice
+            for path, choice in given.items()
+            if choice == "keep" or any(edits.is_within(path, part) for part in parts)
         }
 
     def _compare(self, files: _VolumeFiles, content: Content, record: dict[str, Entry]) -> Comparison:
@@ -238,6 +245,7 @@ class Copies:
         ignored = invalid | {
             path for parent in content.excluded for path in record if path != parent and edits.is_within(path, parent)
         }
+        ignored |= {path for path in record if not content.covers(path)}
         choices = self._choices_in(content)
         if "overwrite" in choices.values():  # The local files do not say what these directories should have.
             choices |= dict.fromkeys(content.excluded, "keep")

@@ -42,6 +42,7 @@ class Content:
         owner: The (UID, GID, mode) that replace those of a secret, and those of a file with `text`.
         excluded: The directories within `path` whose files are left out, as relative paths.
         origin: Identifies the project's directory if the copy is writable, and is "" if it is not.
+        mounted: The parts of `path` that services mount, as relative paths. No other files are read.
     """
 
     path: str = ""
@@ -49,6 +50,11 @@ class Content:
     text: str = ""
     excluded: tuple[str, ...] = ()
     origin: str = ""
+    mounted: tuple[str, ...] = ("",)
+
+    def covers(self, name: str) -> bool:
+        """Return whether a relative path is within a mounted part, or is a directory above one."""
+        return any(edits.is_within(name, part) or edits.is_within(part, name) for part in self.mounted)
 
 
 class LocalFiles:
@@ -105,7 +111,7 @@ def _walk(content: Content) -> Iterator[tuple[str, str, os.stat_result]]:
         if stat.S_IFMT(status.st_mode) in _KINDS:
             yield name, path, status
         if stat.S_ISDIR(status.st_mode) and name not in content.excluded:
-            children = sorted(child.name for child in Path(path).iterdir())
+            children = sorted(one.name for one in Path(path).iterdir() if content.covers(edits.join(name, one.name)))
             entries.extend((edits.join(name, child), f"{path}/{child}") for child in children)
 
 

@@ -329,7 +329,7 @@ class Mounts:
         writable = [entry["real"] for entry in self._binds if not entry.get("read_only")]
         writable = [path for path in writable if self._is_local(path) and not _is_in_any(path, self.bound)]
         # The data is in the volume that it was first copied to, even if that mount has left the file.
-        outer = [path for path in (*writable, *self._copied) if is_local and paths.is_below(source, path)]
+        outer = [path for path in (*writable, *self._copied) if self._is_local(path) and paths.is_below(source, path)]
         for path in self.bound:
             if paths.is_below(path, source):
                 self._findings.notes.append(f"{name}: {target} does not show what the services write to {path}")
@@ -385,7 +385,11 @@ class Mounts:
                     f'a copy of {top} would hide the data of {path}, which is in the volume "{other}". '
                     'Mount a directory beside it, or run "lxd-node compose down", save that data and delete the volume'
                 )
-        content = replace(self._content(top), origin=self._files.identity(self._options.directory))
+        # `top` may come from a key that the project's other clients can set, so only the file decides what is read.
+        sources = sorted(filter(self._is_local, {entry["real"] for entry in self._binds}))
+        parts = tuple(paths.relative(path, top) for path in sources if paths.is_below(path, top))
+        mounted = ("",) if _is_in_any(top, sources) else parts
+        content = replace(self._content(top), origin=self._files.identity(self._options.directory), mounted=mounted)
         self._add_volume(volume, {SOURCE: relative, ORIGINAL: top}, content)
         subpath = str(PurePosixPath(FILES, paths.relative(source, top)))
         return application_spec.Volume(self._pool(volume), volume, target, read_only, False, subpath)

@@ -126,6 +126,27 @@ def test_record_of_a_copy_follows_its_data_in_a_failover(
     compose(api, path, "down", scope, "--volumes")
 
 
+@pytest.mark.release
+def test_only_the_mounted_part_of_a_copy_is_updated(cluster: Cluster, service: dict[str, Any], tmp_path: Path) -> None:
+    api = cluster[1]
+    files = {"data/site/page": "one", "data/other": "kept"}
+    path = write_stack(tmp_path / "part", {"services": {"web": service | {"volumes": ["./data:/data"]}}}, files)
+    compose(api, path, "up")
+    files = {"data/site/page": "two", "data/private": ""}
+    write_stack(path.parent, {"services": {"web": service | {"volumes": ["./data/site:/site"]}}}, files)
+    (path.parent / "data/other").unlink()
+    compose(api, path, "up")
+    assert run_in(api, "part-web", "cat /site/page") == "two"
+    assert "Nothing to change" in compose(api, path, "up")
+    compose(api, path, "stop")
+    compose(api, path, "up", "--overwrite-copy=data")
+    devices = api.get("/1.0/instances/part-web")["devices"]
+    (name,) = (device["source"].split("/")[1] for device in devices.values() if device.get("path") == "/site")
+    listed = api.get(f"/1.0/storage-pools/default/volumes/custom/{name}/file-status?path=files&names=true")
+    assert sorted(listed["names"]) == ["other", "site"]
+    compose(api, path, "down", "--volumes")
+
+
 def test_bound_path_is_shared_with_the_host_until_that_is_undone(
     cluster: Cluster, service: dict[str, Any], tmp_path: Path
 ) -> None:

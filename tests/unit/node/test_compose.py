@@ -541,6 +541,21 @@ def linked_stack(directory: Path, service: Json, secret: str = "") -> Stack:
     return translate(document, Options(owner=OWNER, directory=f"{directory}/shop"), SITE, LocalFiles())
 
 
+@pytest.mark.parametrize("forged", [".", "..", "/"])
+def test_key_of_a_volume_cannot_widen_its_copy(tmp_path: Path, forged: str) -> None:
+    """Whoever may edit the project's volumes could otherwise have an administrator upload any file."""
+    (tmp_path / "shop/a/site").mkdir(parents=True)
+    for name in ("private", "shop/private", "shop/a/private", "shop/a/site/page"):
+        (tmp_path / name).touch()
+    volume = {"name": "v", "pool": "fast", "config": OWNER.keys("v") | {"user.compose.source": forged}}
+    document = {"services": {"web": {"image": "app", "volumes": [f"{tmp_path}/shop/a/site:/site:ro"]}}}
+    options = Options(owner=OWNER, directory=f"{tmp_path}/shop")
+    (copy,) = translate(document, options, replace(SITE, volumes={"v": volume}), LocalFiles()).volumes.values()
+    assert copy.content and copy.content.path.startswith(options.directory)
+    found = local_files.scan(copy.content, {})
+    assert [Path(name).name for name, entry in found.items() if entry.kind == "file"] == ["page"]
+
+
 @pytest.mark.parametrize(
     ("mount", "message"),
     [
