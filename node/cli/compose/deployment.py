@@ -26,6 +26,7 @@ from lxdnode.node.cli.compose.model import (
     SERVICE,
     Json,
     Options,
+    Owner,
     Refused,
     Resumption,
     Site,
@@ -85,7 +86,7 @@ class Survey:
         self._project = project
         self._select = select
         self._remove_orphans = remove_orphans
-        inputs = _outside_inputs(files, owner.stack)
+        inputs = outside_inputs(files, owner.stack)
         self._document = files.load(owner.stack, services)
         _fill_in_secrets(self._document, partial(files.variable, owner.stack))
 
@@ -157,11 +158,15 @@ class Survey:
         self._copies.save_records(stack)
 
 
-def _outside_inputs(files: Files, stack: str) -> tuple[str, ...]:
+def outside_inputs(files: Files, stack: str) -> tuple[str, ...]:
     """Return the real paths of the files outside of the project's directory that Compose reads, such as `env_file`.
 
     Those that the user has named are left out. Raises Refused before a file is read through a symlink that leads out.
     """
+    # The first file decides which directory is the project's, and COMPOSE_FILE in `.env` can name any file.
+    for named in (*files.paths, files.directory):
+        if files.found_in and not named.resolve().is_relative_to(files.found_in):
+            raise Refused([f"{named} leads out of the current directory. If you mean that, name it with --file"])
     directory = str(files.directory)
     found = []
     for path in (path for path in files.inputs(stack) if path not in files.paths):
@@ -182,10 +187,14 @@ def _fill_in_secrets(document: Json, variable: Callable[[str], str | None]) -> N
                 definition["content"] = value
 
 
+def _known_outside_uses(owner: Owner, site: Site) -> set[str]:
+    instances = plan.owned_instances(owner, site).values()
+    return {use for instance in instances for use in json.loads(instance["config"].get(OUTSIDE) or "[]")}
+
+
 def _new_outside_uses(stack: Stack, site: Site) -> list[str]:
     """Return a sentence for each use of a path outside of the project's directory that no instance has yet."""
-    instances = plan.owned_instances(stack.owner, site).values()
-    known = {use for instance in instances for use in json.loads(instance["config"].get(OUTSIDE) or "[]")}
+    known = _known_outside_uses(stack.owner, site)
     users: dict[str, list[str]] = {}
     for service in stack.services:
         for use in json.loads(service.config.get(OUTSIDE, "[]")):
@@ -350,12 +359,15 @@ def _external_volumes(target: Target) -> list[str]:
 
 
 @click.command()
+@yes_option
 @click.argument("services", nargs=-1)
 @with_target
-def pull(target: Target, services: tuple[str, ...]) -> None:
+def pull(target: Target, yes: bool, services: tuple[str, ...]) -> None:
     """Download the current images of SERVICES or of all. The next "up" installs them, and needs no registry."""
     project = target.project
-    defined = target.files().load(project.owner.stack, services)["services"]
+    files = target.files()
+    inputs = outside_inputs(files, project.owner.stack)  # The name of an image can carry a variable to a registry.
+    defined = files.load(project.owner.stack, services)["services"]
     selection.check_names(defined, services)
     users: dict[str, dict[str, str]] = {}
     for name in services or defined:
@@ -368,6 +380,10 @@ def pull(target: Target, services: tuple[str, ...]) -> None:
             raise ApiError(f"{name}.image: {error}") from None
         users.setdefault(reference, {})[project.owner.instance_name(name)] = name
     site = project.observe()
+    known = _known_outside_uses(project.owner, site)
+    if new := ", ".join(path for path in inputs if f"reads {path}" not in known):
+        _note(f"the stack reads {new}, which is outside of its directory")
+        confirm(project.client, "Pull its images?", yes, is_routine=True)
     for reference, names in users.items():
         outdated = ", ".join(names[instance] for instance in executor.pull(project, site, reference, names))
         click.echo(f"Pulled {reference}" + (outdated and f': "lxd-node compose up" updates {outdated}'))

@@ -21,11 +21,15 @@ _NAME_LINE = re.compile(r"""^name:[ \t]*["']?((?:\$\{.*\}|[^\s"'])*).*$""", re.M
 
 @dataclass(frozen=True)
 class Files:
-    """The absolute paths of a stack's Compose files in the order of their merge, and the options for reading them."""
+    """The absolute paths of a stack's Compose files in the order of their merge, and the options for reading them.
+
+    `found_in` is the directory whose files have chosen the paths, or None if the user has named them.
+    """
 
     paths: tuple[Path, ...]
     env_files: tuple[Path, ...] = ()
     profiles: tuple[str, ...] = ()
+    found_in: Path | None = None
 
     @classmethod
     def find(cls, given: Sequence[str], env_files: Sequence[str] = (), profiles: Sequence[str] = ()) -> "Files":
@@ -35,7 +39,8 @@ class Files:
             if not path.exists():
                 raise ApiError(f"Cannot read the variables in {path}, because that file does not exist")
         paths = _absolute(given or _setting(Path.cwd(), variables, "COMPOSE_FILE").split(":"))
-        return cls(paths or _default_paths(), variables, tuple(profiles))
+        found_in = None if given or os.environ.get("COMPOSE_FILE") else Path.cwd()
+        return cls(paths or _default_paths(), variables, tuple(profiles), found_in)
 
     @property
     def directory(self) -> Path:
@@ -109,8 +114,7 @@ class Files:
         with tempfile.TemporaryDirectory() as temporary:
             paths = list(self.paths)
             for number, path in enumerate(self.paths):
-                text, count = _NAME_LINE.subn("", sources.read(path))
-                if count:  # Version 1 refuses this key.
+                if (text := sources.without_name(path)) != sources.read(path):
                     paths[number] = Path(temporary, f"{number}-{path.name}")
                     paths[number].write_text(text)
             document, unset = reader.document(paths)

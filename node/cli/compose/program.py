@@ -24,6 +24,8 @@ HOW_TO_GET_VERSION_2 = (
     "apt install --no-install-recommends docker-ce-cli docker-compose-plugin"
 )
 _UNSET = re.compile(r'The \\?"?(\w+)\\?"? variable is not set')
+_NO_REMOTE_FILES = {"COMPOSE_EXPERIMENTAL_GIT_REMOTE": "false", "COMPOSE_EXPERIMENTAL_OCI_REMOTE": "false"}
+"""Version 2 fetches a remote `include` with git, and passes it `.env`, whose GIT_SSH_COMMAND can be any command."""
 
 
 @dataclass(frozen=True)
@@ -104,7 +106,7 @@ class Reader:
         command += [f"--env-file={path}" for path in self.env_files]
         command += [f"--file={path}" for path in paths]
         # Version 2 sets this variable by itself.
-        done = _run([*command, *arguments], stdin, COMPOSE_PROJECT_NAME=self.stack)
+        done = _run([*command, *arguments], stdin, COMPOSE_PROJECT_NAME=self.stack, **_NO_REMOTE_FILES)
         if done.returncode:
             lines = [f"Cannot read the Compose files in {self.directory}:"]
             lines += [line for line in done.stderr.strip().splitlines() if "level=warning" not in line]

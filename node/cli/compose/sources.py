@@ -1,6 +1,7 @@
 """Look at Compose files and files of variables as they are written, and find the files that they refer to.
 
-The output of `docker-compose config` has the content of those files, but no longer says where it came from.
+The output of `docker-compose config` has the content of those files, but no longer says where it came from. So this
+module predicts what Compose reads, and refuses the spellings for which a prediction could be wrong.
 """
 
 import os
@@ -23,6 +24,9 @@ _ASSIGNMENT = re.compile(
     |(?P<invalid>[^\n]+)""",
     re.VERBOSE | re.DOTALL,
 )
+_STANDARD = "tag:yaml.org,2002:"
+_TAGS = {None, "!override", "!reset", *(_STANDARD + name for name in "bool float int map null seq str".split())}
+"""The tags that may be written. Others, such as `!!binary` and `!!merge`, could disguise a path."""
 
 
 @dataclass(frozen=True)
@@ -63,15 +67,18 @@ def assignments(text: str) -> Iterator[Assignment]:
 
 class _Composer(yaml.SafeLoader):
     def compose_node(self, parent: Any, index: Any) -> Any:
-        """Let an anchor be defined again, as YAML and Compose 2 do."""
+        """Let an anchor be defined again, as YAML and Compose 2 do, and refuse unusual tags."""
         event = self.peek_event()  # type: ignore[no-untyped-call]
         if not isinstance(event, yaml.AliasEvent):
             self.anchors.pop(event.anchor, None)
+            if event.tag not in _TAGS:
+                problem = f"the tag {event.tag} is not supported. Remove it"
+                raise yaml.MarkedYAMLError(problem=problem, problem_mark=event.start_mark)
         return super().compose_node(parent, index)
 
 
 def parse(path: Path) -> list[yaml.Node]:
-    """Return the YAML documents of a file as nodes, which have their line and spelling, and can have any tag."""
+    """Return the YAML documents of a file as nodes, which have their line and their spelling."""
     try:
         return list(yaml.compose_all(read(path), _Composer))
     except yaml.YAMLError as error:
@@ -91,10 +98,25 @@ def fields(node: yaml.Node | None, _within: Sequence[yaml.Node] = ()) -> dict[st
     """Return the entries of a mapping, including those that `<<` merges into it. Any other node has none."""
     if not isinstance(node, yaml.MappingNode) or node in _within:
         return {}
-    own = {str(key.value): value for key, value in node.value if key.value != "<<"}
-    for base in (base for key, value in node.value if key.value == "<<" for base in entries(value)):
+    own = {str(key.value): value for key, value in node.value if key.tag != f"{_STANDARD}merge"}
+    merges = [value for key, value in node.value if key.tag == f"{_STANDARD}merge"]
+    for base in (base for value in reversed(merges) for base in entries(value)):  # In version 1, the last `<<` wins.
         own = fields(base, (*_within, node)) | own
     return own
+
+
+def without_name(path: Path) -> str:
+    """Return the text of a Compose file with `name` as an extension, because version 1 refuses that key.
+
+    Removing the line instead could give the lines after it another meaning than they have for `find`.
+    """
+    text = read(path)
+    mappings = (document for document in parse(path) if isinstance(document, yaml.MappingNode))
+    starts = [key.start_mark.index for mapping in mappings for key, _value in mapping.value if key.value == "name"]
+    for start in sorted(starts, reverse=True):
+        if text.startswith("name", start):
+            text = f"{text[:start]}x-{text[start:]}"
+    return text
 
 
 def external_volumes(path: Path) -> Iterator[str]:
@@ -112,21 +134,22 @@ def find(reader: Reader, paths: Sequence[Path]) -> Iterator[Source]:
 
 @dataclass(frozen=True)
 class _Search:
-    """Follows `include`, `extends` and `env_file`. `seen` has the Compose files that it has opened."""
+    """Follows `include`, `extends` and `env_file`. `seen` has the opened Compose files, each with its context."""
 
     reader: Reader
-    seen: set[tuple[str, str]]
+    seen: set[tuple[str, str, tuple[Path, ...]]]
 
     def project(self, paths: Sequence[Path], directory: Path, variables: Sequence[Path]) -> Iterator[Source]:
         present = tuple(filter(Path.exists, variables))
         yield from (Source(path, "variables") for path in present)
         # The variables of an including project take precedence.
-        search = replace(self, reader=replace(self.reader, env_files=(*present, *self.reader.env_files)))
+        added = (path for path in present if path not in self.reader.env_files)
+        search = replace(self, reader=replace(self.reader, env_files=(*added, *self.reader.env_files)))
         for path in paths:
             yield from search._file(path, directory)
 
     def _file(self, path: Path, directory: Path) -> Iterator[Source]:
-        key = (os.path.realpath(path), os.path.realpath(directory))
+        key = (os.path.realpath(path), os.path.realpath(directory), self.reader.env_files)
         if key in self.seen or not path.exists():
             return
         self.seen.add(key)
@@ -151,5 +174,15 @@ class _Search:
 
     def _paths(self, node: yaml.Node | None, directory: Path) -> list[Path]:
         texts = (self.reader.expand(entry.value) for entry in entries(node) if isinstance(entry, yaml.ScalarNode))
-        # Compose removes ".." from a path before it follows any symlink.
-        return [Path(os.path.normpath(directory / re.sub("^~/?", lambda _: f"{Path.home()}/", text))) for text in texts]
+        return [self._path(text, directory) for text in texts]
+
+    def _path(self, text: str, directory: Path) -> Path:
+        if self.reader.program.is_version_1:
+            named = os.path.expanduser(text)  # noqa: PTH111 - a Path would raise for an unknown user
+        else:
+            named = re.sub("^~/?", lambda _: f"{Path.home()}/", text)
+        # Compose removes ".." before it follows any symlink, except from some absolute paths.
+        path = os.path.normpath(directory / named)
+        if named.startswith("/") and os.path.realpath(named) != os.path.realpath(path):
+            raise ApiError(f'Cannot read {text}, because it has ".." after a symlink. Write the path without ".."')
+        return Path(path)

@@ -1,12 +1,13 @@
 """Reading Compose files with the real docker-compose 1.29 and Compose 2. These tests need no daemon."""
 
+from base64 import b64encode
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from lxdnode.node.cli.client import ApiError
-from lxdnode.node.cli.compose import settings, version_1
+from lxdnode.node.cli.compose import deployment, settings, version_1
 from lxdnode.node.cli.compose.files import Files
 from lxdnode.node.cli.compose.model import INACTIVE
 from tests.harness.compose import compose_program
@@ -264,3 +265,67 @@ def test_inputs_are_found_through_variables_extends_and_include(project: Project
     project.write(files)
     project.install(2)
     assert list(Files.find([]).inputs("shop")) == [project.directory / name for name in files]
+
+
+def downloaded(project: Project, monkeypatch: pytest.MonkeyPatch, files: dict[str, str]) -> Files:
+    """Enter a directory with some files, beside a private stack. In their texts, TOP is the parent of both."""
+    texts = {f"download/{name}": text.replace("TOP", str(project.directory)) for name, text in files.items()}
+    project.write(texts | {"private/.env": "KEY=secret", "private/compose.yaml": service("")["compose.yaml"]})
+    (project.directory / "private/data").mkdir()
+    (project.directory / "download/link").symlink_to("../private/data")
+    monkeypatch.chdir(project.directory / "download")
+    return Files.find([])
+
+
+DISGUISES = {
+    "home": (1, service("env_file: ~root/..TOP/private/.env")),
+    "merge tag": (1, service("!!merge x: {env_file: ../private/.env}")),
+    "two merges": (1, service("<<: {env_file: []}\n    <<: {env_file: ../private/.env}")),
+    "name": (1, service("user: a\nname: |\n    env_file: ../private/.env")),
+    "binary": (2, service(f"env_file: !!binary {b64encode(b'../private/.env').decode()}")),
+    "parent of a link": (2, service("env_file: TOP/download/link/../.env")),
+    "other variables": (
+        2,
+        {
+            "compose.yaml": "include: [{path: a.yaml, env_file: a.env}, {path: b.yaml, env_file: b.env}]",
+            "a.yaml": "services: {a: {extends: {file: base.yaml, service: app}}}",
+            "b.yaml": "services: {b: {extends: {file: base.yaml, service: app}}}",
+            "a.env": "FILE=a.env",
+            "b.env": "FILE=../private/.env",
+            "base.yaml": service("env_file: $FILE")["compose.yaml"],
+        },
+    ),
+    "first file": (2, service("env_file: .env") | {".env": "COMPOSE_FILE=../private/compose.yaml:compose.yaml"}),
+}
+
+
+@pytest.mark.parametrize("case", DISGUISES)
+def test_file_outside_is_not_read_unnoticed(project: Project, monkeypatch: pytest.MonkeyPatch, case: str) -> None:
+    version, texts = DISGUISES[case]
+    project.install(version)
+    files = downloaded(project, monkeypatch, texts)
+    try:
+        noticed = deployment.outside_inputs(files, "shop")
+    except ApiError:
+        return
+    assert f"{project.directory}/private/.env" in noticed or "secret" not in str(files.load("shop"))
+
+
+def test_override_that_leads_out_is_refused(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    project.install(2)
+    downloaded(project, monkeypatch, service(""))
+    Path("compose.override.yaml").symlink_to("../private/compose.yaml")
+    with pytest.raises(ApiError, match="name it with --file"):
+        deployment.outside_inputs(Files.find([]), "shop")
+    assert not deployment.outside_inputs(Files.find(["compose.yaml", "compose.override.yaml"]), "shop")
+
+
+def test_reading_a_file_runs_no_git(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Compose passes `.env` on to git, for which GIT_SSH_COMMAND is any command."""
+    project.install(2)
+    project.write({"bin/git": f"#!/bin/sh\n: >{project.directory}/has-run"})
+    (project.directory / "bin/git").chmod(0o755)
+    texts = {"compose.yaml": "include: ['git@localhost:a/b.git']", ".env": "COMPOSE_EXPERIMENTAL_GIT_REMOTE=1"}
+    with pytest.raises(ApiError):
+        downloaded(project, monkeypatch, texts).load("shop")
+    assert not (project.directory / "has-run").exists()

@@ -188,10 +188,11 @@ def shell(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Shell:
     compose = "lxdnode.node.cli.compose"
     monkeypatch.setattr(f"{compose}.model.Owner.owns", lambda *_arguments: True)
     monkeypatch.setattr(f"{compose}.project.Project.stop", lambda *_arguments: None)
-    monkeypatch.setattr(f"{compose}.files.Files.load", lambda *_arguments: {"services": {}, INACTIVE: []})
+    defined = {NAME: {"image": "app"}}
+    monkeypatch.setattr(f"{compose}.files.Files.load", lambda *_arguments: {"services": defined, INACTIVE: []})
     monkeypatch.setattr(f"{compose}.deployment.translate", lambda *_arguments: stack)
     monkeypatch.setattr(f"{compose}.plan.up", lambda *_arguments, **_options: [Step("delete", "instance", NAME)])
-    monkeypatch.setattr(f"{compose}.files.Files.inputs", lambda *_arguments: ())
+    monkeypatch.setattr(f"{compose}.files.Files.inputs", lambda *_arguments: [tmp_path / "outside.env"])
     monkeypatch.setattr(f"{compose}.shell.shutil.which", lambda name: name)
     monkeypatch.setattr(f"{compose}.shell._deleting", lambda *_arguments: nullcontext())
     (tmp_path / "stack").mkdir()
