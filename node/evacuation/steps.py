@@ -74,6 +74,8 @@ class EvacuationSteps:
         record = self._node.store.view().get(INSTANCES, id)
         if record and stacks.is_one_off(record):  # It is not started again.
             await self._runner.end_one_offs(lambda one_off: one_off.qualified_name == record.qualified_name)
+            if self._runner.live(id):
+                raise NodeError(f'The one-off container "{record.name}" does not exit. Run "lxc stop --force" on it')
             return
         async with locked(self._node, id, Action.STOP):
             if live := self._runner.live(id):

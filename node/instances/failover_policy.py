@@ -270,6 +270,8 @@ def check_transaction(tx: Tx) -> None:
         old, new = expand(tx.peek, id) if tx.peek.get(INSTANCES, id) else None, expand(view, id)
         if is_own and old and _relevant(old) != _relevant(new):
             check(tx, id)
+        if old and stacks.is_one_off(old.record) and not stacks.is_one_off(instance):
+            old = None  # The volumes of a one-off were attached without the check below.
         # A restored group is protected as far as it was, and its instances appear one by one.
         if id not in tx.restored and (old is None or _attachments(old) != _attachments(new)):
             was_protected = is_own and old is not None and is_requested(tx.peek, old.record)

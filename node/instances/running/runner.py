@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import msgspec
 import structlog
@@ -173,6 +173,8 @@ class Runner:
         self._live: dict[str, InstanceHandle] = {}
         self._held_starts = WeakKeyDictionary[InstanceHandle, Callable[[], Awaitable[None]]]()
         """The function that records the start of each held instance."""
+        self._unkillable = WeakSet[InstanceHandle]()
+        """The one-offs that have outlasted a kill."""
         self._networks = networks
         self._on_end = on_end
         self.range = idmap.host_range()
@@ -365,16 +367,30 @@ class Runner:
     async def end_one_offs(self, also: Callable[[Instance], bool] = lambda _record: False) -> None:
         """Kill the one-offs that may no longer run, and wait for their end. They are then deleted as ephemeral.
 
+        A one-off that hangs in the kernel is waited for only once, and causes no error. It runs no more code, and must
+        not prevent the moves of other projects or the shutdown of the host.
+
         Args:
             also: Selects further one-offs.
         """
         view = self._node.store.view()
-        for id, live in self.all().items():
-            record = view.get(INSTANCES, id)
-            if record and stacks.is_one_off(record) and (also(record) or one_offs.obstacle(view, expand(view, id))):
-                self.transition(live, Event.DISMISS)
-                await live.running.kill()
-                await live.ended.wait()
+        async with trio.open_nursery() as nursery:
+            for id, live in self.all().items():
+                record = view.get(INSTANCES, id)
+                if not (record and stacks.is_one_off(record)) or live in self._unkillable:
+                    continue
+                if also(record) or one_offs.obstacle(view, expand(view, id)):
+                    self.transition(live, Event.DISMISS)
+                    nursery.start_soon(self._kill_one_off, live)
+
+    async def _kill_one_off(self, live: InstanceHandle) -> None:
+        try:
+            await live.running.kill()
+        except DriverError as error:
+            self._unkillable.add(live)
+            logger.warning("failed to kill a one-off container", instance=live.running.name, error=str(error))
+        else:
+            await live.ended.wait()
 
     async def _before_boot(self, instance: Expanded, is_reboot: bool) -> Expanded:
         if self.before_start and not is_reboot:

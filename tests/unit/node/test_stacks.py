@@ -1,10 +1,13 @@
 """A stack is one group on one member, and is protected as a whole or not at all."""
 
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
+from weakref import WeakSet
 
 import pytest
+import trio
 
+from lxdnode.drivers.errors import DriverError
 from lxdnode.node.cli.output import show
 from lxdnode.node.diagnostics import backup_checks, stack_findings
 from lxdnode.node.diagnostics.finding_types import FindingType
@@ -13,6 +16,7 @@ from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.failover import replica_db, targets
 from lxdnode.node.instances import failover_policy, groups, one_offs
 from lxdnode.node.instances.placement import placement
+from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.moves import volumes
 from lxdnode.node.offsite_backups.coverage import Subject
 from lxdnode.node.records import stacks
@@ -91,6 +95,25 @@ def test_one_off_may_not_run_while_its_stack_or_volumes_leave(
         cluster.change(moving, phase="moving")
     assert one_offs.obstacle(cluster.view, cluster["r"]) == reason
     assert one_offs.obstacle(cluster.view, cluster["a"]) == ""
+
+
+@pytest.mark.parametrize("is_ephemeral", [False, True])
+def test_one_off_cannot_keep_a_protected_volume_as_an_ordinary_instance(is_ephemeral: bool) -> None:
+    cluster = with_one_off(shop({"a": "x", "b": ""}, is_protected=True), "x")
+    with pytest.raises(Invalid, match='fails over together with instance "a"'):
+        cluster.change("r", config={}, ephemeral=is_ephemeral)
+    cluster.change("r", ephemeral=False)
+    assert failover_policy.is_protected(cluster.view, "a") and "r" in group_of(cluster, "a")
+
+
+def test_unkillable_one_off_fails_no_move_and_delays_only_one() -> None:
+    cluster = with_one_off(shop({"a": "", "b": ""}), "", member=2)
+    live = MagicMock(running=AsyncMock(kill=AsyncMock(side_effect=DriverError("Failed to kill container"))))
+    runner = Runner.__new__(Runner)
+    vars(runner).update(_node=cluster.node(2), _live={"r": live}, _unkillable=WeakSet(), transition=MagicMock())
+    for _move in range(2):
+        trio.run(runner.end_one_offs)
+    live.running.kill.assert_awaited_once()
 
 
 def test_service_moves_only_with_its_stack() -> None:
