@@ -8,9 +8,10 @@ followed here, so its extension `file_storage_volume` is not advertised.
 import errno
 import hashlib
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager, nullcontext
 from functools import partial
+from typing import TypeVar
 
 import trio
 from quart.wrappers import Response
@@ -25,6 +26,7 @@ from lxdnode.api.routes.storage_volumes import locate
 from lxdnode.api.types.files import VolumeFileStatus
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.linux import idmap
+from lxdnode.drivers.linux.blocking_io import close, thread_limiter
 from lxdnode.drivers.storage.keys import LAST_MAP, UNMAPPED
 from lxdnode.drivers.storage.volume_files import VolumeFile, located
 from lxdnode.node.auth.grants import Entitlement
@@ -35,6 +37,7 @@ from lxdnode.node.storage import volumes_db
 
 blueprint = ApiBlueprint("storage_volume_files", __name__)
 
+T = TypeVar("T")
 _VOLUME = "/1.0/storage-pools/<pool>/volumes/<type>/<name>"
 _route = partial(blueprint.api_route, target=True)
 _CHUNK = 2**20
@@ -54,29 +57,29 @@ async def show_volume_file(request: ApiRequest) -> Response:
     text = request.query.get("hash-limit", "0")
     if not (text.isascii() and text.isdecimal() and len(text) < 20):
         raise Invalid("Invalid hash-limit: expected a number of bytes")
-    async with request.turn() if int(text) > _LIGHT_SIZE else nullcontext(), _opened(request) as (_id, file):
-        status = await trio.to_thread.run_sync(file.status)
+    async with request.turn() if int(text) > _LIGHT_SIZE else nullcontext(), _opened(request) as (id, file):
+        status = await _in_thread(id, file.status)
         [target] = instance_files.sanitize_names([status.target])
         result = VolumeFileStatus(status.type, status.uid, status.gid, status.mode, status.size, status.version, target)
         if status.type == "file" and status.size <= int(text):
-            result.sha256 = await _hash(file, status.size)
+            result.sha256 = await _hash(id, file, status.size)
         if status.type == "directory" and is_true(request.query.get("names")):
-            result.names = await trio.to_thread.run_sync(lambda: instance_files.sanitize_names(file.names()))
+            result.names = await _in_thread(id, lambda: instance_files.sanitize_names(file.names()))
     return sync(result)
 
 
-async def _hash(file: VolumeFile, size: int) -> str:
+async def _hash(id: str, file: VolumeFile, size: int) -> str:
     digest = hashlib.sha256()
-    descriptor = await trio.to_thread.run_sync(file.open_content)
+    descriptor = await _in_thread(id, file.open_content)
 
     def add(offset: int) -> None:
         digest.update(os.pread(descriptor, _CHUNK, offset))
 
     try:
         for offset in range(0, size, _CHUNK):
-            await trio.to_thread.run_sync(add, offset)
+            await _in_thread(id, add, offset)
     finally:
-        os.close(descriptor)
+        await close(id, descriptor)
     return digest.hexdigest()
 
 
@@ -84,7 +87,7 @@ async def _hash(file: VolumeFile, size: int) -> str:
 async def read_volume_file(request: ApiRequest) -> Response:
     """Get the contents of the regular file `path` in a custom volume."""
     async with _opened(request) as (id, file):
-        descriptor = await trio.to_thread.run_sync(file.open_content)
+        descriptor = await _in_thread(id, file.open_content)
     size = os.fstat(descriptor).st_size
     return raw(instance_files.stream_content(id, descriptor, 0, size, nullcontext()), length=size)
 
@@ -100,27 +103,27 @@ async def write_volume_file(request: ApiRequest) -> Response:
     write = request.headers.get("x-lxd-write") or "replace"
     version = request.headers.get("if-match", "")
     attributes = instance_files.requested_attributes(request)
-    async with _opened(request, is_change=True) as (_id, file):
+    async with _opened(request, is_change=True) as (id, file):
         if write not in ("replace", "overwrite", "attributes"):
             raise Invalid(f"Bad file write mode: {write}")
         if write == "attributes":
-            await trio.to_thread.run_sync(file.set_attributes, attributes, version)
+            await _in_thread(id, file.set_attributes, attributes, version)
         elif kind == "directory":
-            await trio.to_thread.run_sync(file.make_directory, attributes)
+            await _in_thread(id, file.make_directory, attributes)
         elif kind == "symlink":
             target = await request.body()
             if b"\0" in target:
                 raise Invalid("The target of the symlink contains a NUL byte")
-            await trio.to_thread.run_sync(file.make_symlink, target, attributes, version)
+            await _in_thread(id, file.make_symlink, target, attributes, version)
         elif kind == "file":
-            with ExitStack() as opened:
-                upload = await trio.to_thread.run_sync(file.open_upload)
-                opened.callback(os.close, upload)
+            upload = await _in_thread(id, file.open_upload)
+            try:
                 async for piece in instance_files.regrouped(request.stream()):
-                    await trio.to_thread.run_sync(instance_files.write_all, upload, piece)
+                    await _in_thread(id, instance_files.write_all, upload, piece)
                 install = file.overwrite if write == "overwrite" else file.replace
-                await trio.to_thread.run_sync(install, upload, attributes, version)
-                await trio.to_thread.run_sync(opened.close)  # Freeing a large file takes time.
+                await _in_thread(id, install, upload, attributes, version)
+            finally:
+                await close(id, upload)  # Freeing a large file takes time.
         else:
             raise Invalid(f"Bad file type: {kind}")
     return empty()
@@ -132,9 +135,14 @@ async def delete_volume_file(request: ApiRequest) -> Response:
 
     If-Match can name the file's `version`.
     """
-    async with _opened(request, is_change=True) as (_id, file):
-        await trio.to_thread.run_sync(file.delete, request.headers.get("if-match", ""))
+    async with _opened(request, is_change=True) as (id, file):
+        await _in_thread(id, file.delete, request.headers.get("if-match", ""))
     return empty()
+
+
+async def _in_thread(id: str, work: Callable[..., T], *arguments: object) -> T:
+    """Run a call in one of a volume's own threads, because a container can keep a directory of the volume locked."""
+    return await trio.to_thread.run_sync(work, *arguments, limiter=thread_limiter(id))
 
 
 @asynccontextmanager
@@ -163,7 +171,7 @@ async def _opened(request: ApiRequest, *, is_change: bool = False) -> AsyncItera
         top = storage.driver(pool).path(to_driver_volume(volume))
         file = located(top, names, idmap.decode(volume.config.get(LAST_MAP, "")))
         try:
-            yield id, await trio.to_thread.run_sync(opened.enter_context, file)
+            yield id, await _in_thread(id, opened.enter_context, file)
         except OSError as error:
             if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
                 raise NotFound(f"Volume \"{volume.name}\" has no file '{path}', or only behind a symlink") from None

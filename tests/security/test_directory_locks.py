@@ -109,6 +109,29 @@ def test_blocked_volume_deletion_does_not_block_daemon(neighbours: Guest, fuse: 
             server.request("DELETE", f"{VOLUMES}/{name}")
 
 
+def test_blocked_files_of_a_volume_use_only_its_own_threads(neighbours: Guest, fuse: None) -> None:
+    """Each restricted client can have 16 requests, so three could otherwise block all 40 shared threads."""
+    server = neighbours.server
+    server.post(VOLUMES, {"name": "locked"})
+    neighbours.add_devices(locked={"type": "disk", "pool": "apart", "source": "locked", "path": "/locked"})
+    pid = server.get(f"{neighbours.url}/state")["pid"]
+    tasks = Path(f"/proc/{server.get('/1.0')['environment']['server_pid']}/task")
+
+    def blocked_threads() -> int:
+        return sum("lookup" in stack.read_text() for stack in tasks.glob("*/stack"))
+
+    try:
+        with ThreadPoolExecutor(16) as threads, hung_fuse_mount(neighbours, f"/proc/{pid}/root/locked"):
+            for number in range(16):
+                threads.submit(server.request, "GET", f"{VOLUMES}/locked/file-status?path={number}")
+            within(10, "lookups wait", lambda: blocked_threads() >= 8)
+            assert_responsive(neighbours)
+            assert blocked_threads() == 8
+    finally:
+        server.lxc("delete", "--force", neighbours.name)
+        server.delete(f"{VOLUMES}/locked")
+
+
 @pytest.mark.parametrize("is_denied", [False, True])
 def test_fuse_can_be_denied_as_documented(guest: Guest, fuse: None, is_denied: bool) -> None:
     rules = "lxc.cgroup.devices.deny = c 10:229 rwm\nlxc.cgroup2.devices.deny = c 10:229 rwm"
