@@ -117,6 +117,7 @@ def apply(project: Project, volume: Volume, mounted: Collection[str]) -> None:
                 body = _verified(str(PurePosixPath(volume.content.path, edit.path)), edit.wanted, count)
             files.apply(edit, body, is_mounted=edit.path in mounted)
     files.write_record(volume.comparison.record)
+    changes.clear()  # An overwrite may leave the record as it was, so the next plan could not tell that it is done.
 
 
 def _verified(path: str, entry: Entry, count: Callable[[int], None]) -> Iterator[bytes]:
@@ -145,7 +146,7 @@ class Copies:
         self._directory = directory
         self._choices = choices
         self._compared: dict[str, tuple[bytes, Comparison]] | None = None
-        """By volume, the stored record and the result of the comparison, if that has another record."""
+        """By volume, the stored record and the result of the comparison, if that changes anything."""
         self.notes: list[str] = []
 
     def compared(self, stack: Stack, site: Site) -> Stack:
@@ -190,7 +191,7 @@ class Copies:
                     continue
                 comparison = self._compare(files, content, record)
                 problems += self._conflicts(content, comparison)
-                if comparison.record != record:
+                if comparison.edits or comparison.record != record:
                     found[name] = (stored, comparison)
         for path, choice in self._choices.items():
             if not any(content.origin and paths.is_below(path, content.path) for content in contents.values()):

@@ -94,11 +94,13 @@ def test_edits_reach_the_copy_and_spare_what_services_wrote(
     seen = run_in(api, "edit-web", "cd /site; cat /etc/app.conf page new*/a table; wc -c <part/a")
     assert seen.split() == ["theirs", "mineminerow", "3000000"]
     run_in(api, "edit-web", "echo theirs >/site/run")
+    compose(api, path, "stop")
+    compose(api, path, "up", "--overwrite-copy=site")
+    assert run_in(api, "edit-web", "cat /site/run; ls /site | xargs") == "link new dir page part run twin"
 
     compose(api, path, "down")
     (site / "page").write_text("down")
-    compose(cluster[2], path, "up", "--overwrite-copy=site")
-    assert run_in(api, "edit-web", "cat /site/run; ls /site | xargs") == "link new dir page part run twin"
+    compose(cluster[2], path, "up")
     fresh = write_stack(tmp_path / "checkout/edit", {"services": services}, {"site/page": "down"})
     output = compose(api, fresh, "up")
     assert "Nothing to change" in output and "not deleted from the copy" in output
