@@ -21,6 +21,7 @@ from lxdnode.node.cli.compose.files import Files
 from lxdnode.node.cli.compose.local_files import LocalFiles
 from lxdnode.node.cli.compose.model import (
     INACTIVE,
+    MOUNTS,
     OUTSIDE,
     RESUME,
     SERVICE,
@@ -291,6 +292,9 @@ def up(
         if RESUME in volume["config"]:
             project.set_volume_keys(site, volume, {RESUME: ""})
     for name in () if services else plan.unused_volumes(stack, site):
+        if user := plan.inactive_user(stack, site, name):
+            _note(f'the volume {name} is neither backed up nor moved until {user} has run again, as with "run {user}"')
+            continue
         pool = project.client.prefix + site.volumes[name]["pool"]
         command = f"lxc storage volume delete {pool} {name} --project {owner.project}"
         _note(f'no service mounts the volume {name}. "{command}" deletes its data')
@@ -334,6 +338,10 @@ def down(target: Target, volumes: bool, yes: bool, named: tuple[str, ...]) -> No
     present = Resumption(plan.is_protected(owner, site), plan.present_address(owner, site, services))
     for volume in kept if any(present) and not any(plan.resumption(owner, site)) else ():
         target.project.set_volume_keys(site, volume, {RESUME: json.dumps(present)})
+    for volume in kept:
+        mounts = json.dumps(plan.last_mounts(owner, site, volume))
+        if mounts != volume["config"].get(MOUNTS, "[]"):
+            target.project.set_volume_keys(site, volume, {MOUNTS: mounts})
     executor.carry_out(steps, partial(executor.delete, target.project, site))
     if steps:
         report_change(f"Brought down {owner.stack}", owner.project)

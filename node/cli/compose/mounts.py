@@ -378,7 +378,9 @@ class Mounts:
     def _writable_bind(self, top: str, source: str, target: str, read_only: bool) -> Mount:
         """Return the mount of `source`, which is in the volume of the outermost writable bind mount, `top`."""
         relative = paths.relative(top, self._options.directory)
-        volume = self._copied.get(top) or self._derived_name(relative, relative)
+        # The copy of a directory that was renamed still has the name from its first path.
+        names = (self._derived_name(relative, relative, *"+" * count) for count in range(len(self._copied) + 1))
+        volume = self._copied.get(top) or next(name for name in names if name not in self._copied.values())
         for path, other in sorted(self._copied.items()):
             if path != top and paths.is_below(path, top) and not _is_in_any(path, self.bound):
                 raise ValueError(

@@ -23,6 +23,7 @@ from lxdnode.node.cli.compose.model import (
     COPY,
     DEVICES,
     KEYS,
+    MOUNTS,
     PENDING,
     RESUME,
     SERVICE,
@@ -112,6 +113,24 @@ def resumption(owner: Owner, site: Site) -> Resumption:
             is_protected, address = json.loads(volume["config"][RESUME])
             return Resumption(bool(is_protected), str(address))
     return Resumption()
+
+
+def last_mounts(owner: Owner, site: Site, volume: Json) -> list[tuple[str, str]]:
+    """Return (service, path) for each mount of a volume: by an instance, or by one that `down` has deleted."""
+    instances = {found["config"].get(SERVICE, name): found for name, found in owned_instances(owner, site).items()}
+    mounts = []
+    with suppress(TypeError, ValueError):
+        recorded = json.loads(volume["config"].get(MOUNTS) or "[]")
+        mounts = [(str(service), str(path)) for service, path in recorded if service not in instances]
+    for service, instance in instances.items():
+        disks = (device for device in instance["devices"].values() if _volume_of(device) == volume["name"])
+        mounts += [(service, disk.get("path", "")) for disk in disks]
+    return sorted(mounts)
+
+
+def _volume_of(device: Mapping[str, str]) -> str:
+    """Return the name of the custom volume that a device mounts wholly or in part, or ""."""
+    return device.get("source", "").removeprefix("custom/").partition("/")[0] if "pool" in device else ""
 
 
 def present_address(owner: Owner, site: Site, services: Collection[str]) -> str:
@@ -257,27 +276,32 @@ def _abandoned_copies(stack: Stack, site: Site) -> list[str]:
 
     The local files lack what the service has written, so it would return to the state of its first day.
     """
-
-    def copy_at(devices: Devices, volumes: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
-        named = ((device, device.get("source", "").split("/")) for device in devices.values())
-        found = ((device["path"], source[1]) for device, source in named if source[2:3] == [FILES])
-        return {path: name for path, name in found if SOURCE in volumes.get(name, {})}
-
-    present = {name: volume["config"] for name, volume in site.volumes.items()}
-    new = {name: volume.config for name, volume in stack.volumes.items() if name not in site.volumes}
+    new = {
+        (service.name, device["path"]): volume.config[SOURCE]
+        for service in stack.services
+        for device in service.devices.values()
+        if (volume := stack.volumes.get(_volume_of(device))) and SOURCE in volume.config
+        if volume.name not in site.volumes
+    }
     problems = []
-    for service in stack.services:
-        before = copy_at(site.instances.get(stack.owner.instance_name(service.name), {}).get("devices", {}), present)
-        for path, name in copy_at(service.devices, new).items():
-            if (old := before.get(path)) and old not in stack.volumes:
-                setting = shlex.quote(f"{SOURCE}={new[name][SOURCE]}")
-                problems.append(
-                    f'{service.name} has its data for {path} in the volume "{old}", and ./{new[name][SOURCE]} lacks '
-                    f'what it has written. If you have only renamed the directory, run "lxc storage volume set '
-                    f'{site.volumes[old]["pool"]} {old} {setting} --project {stack.owner.project}". '
-                    'For a new copy, run "lxd-node compose down" first'
-                )
+    for old in data_volumes(stack.owner, site):
+        is_left = SOURCE in old["config"] and old["name"] not in stack.volumes
+        for service, path in new.keys() & last_mounts(stack.owner, site, old) if is_left else ():
+            volume_name = f"{old['pool']} {old['name']}"
+            flag = f"--project {stack.owner.project}"
+            problems.append(
+                f'{service} has its data for {path} in the volume "{old["name"]}", and ./{new[service, path]} lacks '
+                f'what it has written. If you have only renamed the directory, run "lxc storage volume set '
+                f'{volume_name} {shlex.quote(f"{SOURCE}={new[service, path]}")} {flag}". For a new copy, run '
+                f'"lxd-node compose down" and "lxc storage volume unset {volume_name} {MOUNTS} {flag}"'
+            )
     return problems
+
+
+def inactive_user(stack: Stack, site: Site, volume: str) -> str:
+    """Return a service of an inactive profile that has last mounted a volume, or ""."""
+    services = (service for service, _path in last_mounts(stack.owner, site, site.volumes[volume]))
+    return next((service for service in services if stack.owner.instance_name(service) in stack.inactive), "")
 
 
 def has_completed(instance: Json) -> bool:

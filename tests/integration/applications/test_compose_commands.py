@@ -107,6 +107,8 @@ def test_backup_service_reads_live_data_and_keeps_its_dumps(
     api.command("move", "job", "--target", next(member.name for member in cluster.members if member.name != location))
     assert compose(api, path, "run", "--rm", "backup", "cat", "/dumps/rows") == "live\n"
     assert statuses(api, path) == {"job-backup": "Stopped", "job-db": "Running"}
+    compose(api, path, "down")
+    assert "until backup has run again" in compose(api, path, "up")
     compose(api, path, "down", "--volumes")
 
 

@@ -215,14 +215,30 @@ def test_data_of_a_bind_mount_stays_in_use_when_the_outer_mount_is_removed() -> 
     assert disks(stack_of(services, brought_up(before))) == disks(before)
 
 
-def test_renamed_directory_does_not_return_a_service_to_its_first_data() -> None:
+def brought_down(site: Site) -> Site:
+    for volume in site.volumes.values():
+        volume["config"]["user.compose.mounts"] = json.dumps(plan.last_mounts(OWNER, site, volume))
+    return replace(site, instances={})
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+def test_renamed_directory_does_not_return_a_service_to_its_first_data(is_down: bool) -> None:
     site = brought_up(stack_of({"db": {"volumes": ["/shop/data:/db"]}}))
-    renamed = {"db": {"volumes": ["/shop/state:/db"]}}
+    site = brought_down(site) if is_down else site
+    renamed = {"db": {"volumes": ["/shop/state:/db", "/shop/other:/other"]}}
     [(name, volume)] = site.volumes.items()
-    with pytest.raises(Refused, match=f"lxc storage volume set fast {name} user.compose.source=state"):
+    with pytest.raises(Refused, match=f"lxc storage volume set fast {name} user.compose.source=state "):
         plan.up(stack_of(renamed, site), site)
     volume["config"]["user.compose.source"] = "state"
-    assert plan.up(stack_of(renamed, site), site) == []
+    stack = stack_of({"db": {"volumes": ["/shop/state:/db", "/shop/data:/other"]}}, site)
+    assert outline(plan.up(stack, site)).count("create volume") == 1
+    assert [name in disks(stack)[path]["source"] for path in ("/db", "/other")] == [True, False]
+
+
+def test_volume_of_an_inactive_profile_is_known_after_down() -> None:
+    site = brought_down(brought_up(stack_of({"db": {}, "backup": {"volumes": ["dumps:/dumps"]}})))
+    assert plan.inactive_user(stack_of({"db": {}}, site, {INACTIVE: ["backup"]}), site, "shop_dumps") == "backup"
+    assert plan.inactive_user(stack_of({"db": {}}, site), site, "shop_dumps") == ""
 
 
 def test_new_outer_bind_mount_does_not_replace_data_with_the_local_files() -> None:
