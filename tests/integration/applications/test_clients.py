@@ -62,7 +62,8 @@ def test_compose_stack_from_up_to_down(cluster: Cluster, cluster_registry: Regis
     path = write_stack(tmp_path, document, {".env": "VERSION=1\nWORD=done", "key": "secret", "site/index.html": "site"})
     api = cluster[1]
     assert "create instance shop-my-db" in compose(api, path, "up")
-    assert compose(api, path, "up") == "Nothing to change\n"
+    note, outcome = compose(api, path, "up").splitlines()
+    assert "have copies of ./site" in note and outcome == "Nothing to change"
     assert compose(api, path, "logs", "job") == "job | shell secret done\n"
     rows = {row["service"]: row for row in json.loads(compose(api, path, "ps", "--format=json"))}
     assert [row["status"] for row in rows.values()] == ["Exited (0)", "Running", "Running"]
@@ -72,7 +73,7 @@ def test_compose_stack_from_up_to_down(cluster: Cluster, cluster_registry: Regis
 
     run_in(api, "shop-web", "printf written >/www/index.html")
     (tmp_path / ".env").write_text("VERSION=2\nWORD=done")
-    assert compose(api, path, "up").splitlines()[1:-1] == [
+    assert compose(api, path, "up").splitlines()[2:-1] == [
         f"  pull image {cluster_registry.address}/web:2",
         f"  update instance shop-web ({cluster_registry.address}/web:2)",
     ]
