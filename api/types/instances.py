@@ -49,9 +49,9 @@ class UpdatePost(msgspec.Struct):
     """Request to update an application container, to the image `reference` or by default to its own tag.
 
     `fingerprint` names an image that the project has pulled already, instead of a reference. `config` and `devices` are
-    merged as by PATCH, and an empty device is removed. They take effect and are rolled back together with the new
-    image, and are ignored if there is none. `rollback_volumes` and `discard_data` turn on the `updates.*` keys of the
-    same names for this update.
+    merged as by PATCH, and an empty device is removed. These settings take effect and are rolled back together with
+    the new image. If the image has not changed, the settings are ignored. `rollback_volumes` and `discard_data` turn on
+    the `updates.*` keys of the same names for this update.
     """
 
     reference: str = ""

@@ -111,7 +111,7 @@ def overlay_rules(publication: Publication) -> Iterator[str]:
 
 def matches(publication: Publication, own_addresses: Iterable[str]) -> Iterator[tuple[int, str]]:
     """Yield (IP version, nftables match) for the connections that a host with these addresses translates."""
-    addresses = [one for one in sorted(own_addresses) if publication.address in ("", one)]
+    addresses = [address for address in sorted(own_addresses) if publication.address in ("", address)]
     ports = _port_match(publication.protocol, publication.ports)
     for version in publication.versions:
         if own := [address for address in addresses if (":" in address) == (version == 6)]:

@@ -170,7 +170,7 @@ def _router_chains(spec: Spec, off_limits: OffLimits, active: Active) -> Chains:
     members = {spec.tag(member, TRANSIT): member for member in spec.mesh.peers}
     inside = [*(gateway.network for gateway in spec.gateways.values()), *layout.MEMBERS.values()]
     with_nat = [version for version in spec.gateways if not is_false(spec.config.get(f"ipv{version}.nat"))]
-    published = (one for one in off_limits.published if one.overlay == spec.number)
+    published = (publication for publication in off_limits.published if publication.overlay == spec.number)
     return {
         ("inet", "entering"): [
             f'iifname "{BRIDGE}" ct direction reply meta mark set ct mark',
@@ -202,7 +202,9 @@ def _router_chains(spec: Spec, off_limits: OffLimits, active: Active) -> Chains:
         ],
         # The router's own resets and ICMP errors. `fwmark_reflect` would send those for the instance back too.
         ("inet", "answers"): ["ct direction reply meta mark set ct mark"],
-        ("inet", "published"): [rule for one in published for rule in published_ports.overlay_rules(one)],
+        ("inet", "published"): [
+            rule for publication in published for rule in published_ports.overlay_rules(publication)
+        ],
         ("inet", "outbound"): [
             f'oifname "{UPLINK}" meta nfproto ipv{version} snat {FAMILY[version]} to {spec.uplink.next_hop(version)}'
             for version in spec.versions

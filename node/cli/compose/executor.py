@@ -110,7 +110,8 @@ class Executor:
         if step.action == "delete":
             delete(self._project, site, step)
         elif step.action == "pull":
-            pull(self._project, site, step.name, [one.instance for one in stack.services if one.image == step.name])
+            users = [service.instance for service in stack.services if service.image == step.name]
+            pull(self._project, site, step.name, users)
         elif step.kind == "network":
             self._network(stack.networks[step.name], site, step)
         elif step.action == "bind":
@@ -168,8 +169,9 @@ class Executor:
         for name, instance in plan.owned_instances(stack.owner, site).items():
             if plan.sees_edits(volume, instance["devices"]):
                 while_busy(partial(self._project.set_keys, name, {PENDING: "true"}))
-        devices = (instance["devices"] for instance in site.instances.values())
-        copies.apply(self._project, volume, {path for one in devices for path in plan.mounted_paths(volume.name, one)})
+        instances = site.instances.values()
+        mounted = {path for instance in instances for path in plan.mounted_paths(volume.name, instance["devices"])}
+        copies.apply(self._project, volume, mounted)
 
     def _create_instance(self, stack: Stack, site: Site, service: Service) -> Json:
         _create_host_paths(service)

@@ -68,7 +68,7 @@ def assignments(text: str) -> Iterator[Assignment]:
 class _Composer(yaml.SafeLoader):
     def compose_node(self, parent: Any, index: Any) -> Any:
         """Let an anchor be defined again, as YAML and Compose 2 do, and refuse unusual tags."""
-        event = self.peek_event()  # type: ignore[no-untyped-call]
+        event = self.peek_event()  # type: ignore[no-untyped-call]  # PyYAML's stubs leave it untyped.
         if not isinstance(event, yaml.AliasEvent):
             self.anchors.pop(event.anchor, None)
             if event.tag not in _TAGS:

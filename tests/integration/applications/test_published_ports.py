@@ -263,6 +263,7 @@ def test_application_on_a_bridge_sees_its_client(site: Site) -> None:
     with listen(own, 81) as listener:
         assert seen_source(listener, site.outside.namespace, site.address, 8083) == site.outside.host.address
         for client in (own, site.namespace("old")):
+            # `within` has called the lambda before the loop goes on, so B023 does not apply.
             within(30, "an instance reaches the port", lambda: seen_source(listener, client, site.address, 8083))  # noqa: B023
     with listen(site.namespace("web"), 81) as listener:
         assert seen_source(listener, own, site.address, 8081)
