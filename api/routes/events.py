@@ -14,6 +14,8 @@ blueprint = ApiBlueprint("events", __name__)
 
 _HEALTH_INTERVAL = 0.5
 """Seconds between checks of the cluster's health. Missing heartbeats cause no event."""
+_HEARTBEAT_INTERVAL = 3
+"""Seconds after which an unchanged health event is repeated. A browser has no other way to notice a dead server."""
 _POLICY = 1008
 """The websocket close code for a policy violation (RFC 6455, 7.4.1)."""
 
@@ -28,7 +30,8 @@ async def listen(request: ApiRequest) -> None:
     objects outside their projects.
 
     The type `health` must be asked for. Its first event comes at once, and another whenever this member's view of the
-    cluster changes: `leader`, `has_quorum`, `may_fail`, the `missing` voters and the `offline` members.
+    cluster changes: `leader`, `has_quorum`, `may_fail`, the `missing` voters and the `offline` members. The event is
+    repeated every three seconds, so that a client can tell a quiet cluster from a lost connection.
     """
     requested = frozenset(request.query.get("type", "").split(","))
     types = requested & {*TYPES, "health"} or frozenset(TYPES)
@@ -56,9 +59,12 @@ async def _send(request: ApiRequest, listener: Listener) -> None:
 
 async def _send_health(request: ApiRequest, listener: Listener) -> None:
     last = None
+    due = 0.0
     while True:
-        if (health := status.summary(request.node)) != last:
+        health = status.summary(request.node)
+        if health != last or trio.current_time() >= due:
             listener.offer(encode(request.services.events.message("health", health)))
+            due = trio.current_time() + _HEARTBEAT_INTERVAL
         last = health
         await trio.sleep(_HEALTH_INTERVAL)
 

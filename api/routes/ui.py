@@ -15,12 +15,13 @@ from lxdnode.node.errors import NotFound, Unavailable
 blueprint = ApiBlueprint("ui", __name__, needs_project=False)
 
 _BUILT = Path(__file__).parents[1] / "web" / "dist"
-_FILE = re.compile(r"icon\.svg|licenses\.txt|assets/[\w.-]+\.(js|css|svg|png)", re.ASCII)
+_FILE = re.compile(r"icon\.svg|licenses\.txt|assets/[\w.-]+\.(js|css|svg|png|woff2)", re.ASCII)
 _TYPES = {
     ".js": "text/javascript",
     ".css": "text/css",
     ".png": "image/png",
     ".svg": "image/svg+xml",
+    ".woff2": "font/woff2",
     ".html": "text/html; charset=utf-8",
     ".txt": "text/plain; charset=utf-8",
 }
@@ -29,6 +30,7 @@ _POLICY = (
     "script-src 'self'",
     "style-src 'self' 'unsafe-inline'",  # xterm.js creates style elements and attributes. They can load nothing.
     "img-src 'self'",
+    "font-src 'self'",
     "connect-src 'self'",
     "base-uri 'none'",
     "form-action 'none'",

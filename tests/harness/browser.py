@@ -21,7 +21,6 @@ LAPTOP, PHONE = (1280, 800), (390, 760)
 THEMES: tuple[Literal["light", "dark"], ...] = ("light", "dark")
 _AXE = WEB / "node_modules" / "axe-core" / "axe.min.js"
 _RUN_AXE = """async () => (await axe.run({resultTypes: ["violations"]})).violations
-    .filter((rule) => ["serious", "critical"].includes(rule.impact))
     .flatMap((rule) => rule.nodes.map((node) => `${rule.id}: ${node.html}: ${node.failureSummary}`))"""
 _IS_RENDERED = """() => location.pathname === `/ui${document.querySelector("main:has(h1)")?.dataset.path}`"""
 _GO = """(url) => { history.pushState(null, "", url); dispatchEvent(new PopStateEvent("popstate")); }"""
@@ -107,7 +106,7 @@ class Ui:
     def log_in(self, path: str) -> None:
         """Open the `path` of a login link, and wait for the first page."""
         self.page.goto(self.origin + path)
-        expect(self.page.get_by_label("Theme")).to_be_attached()
+        expect(self.page.get_by_role("button", name="User menu")).to_be_attached()
         self._wait_for_page()  # The redirect to that page would undo an earlier navigation.
 
     def load(self, path: str) -> None:
@@ -131,15 +130,28 @@ class Ui:
     def button(self, name: str) -> Locator:
         return self.page.get_by_role("button", name=name, exact=True)
 
+    def _content(self) -> Locator:
+        """Return the open dialog, or else the page without its frame. A dialog hides the page from screen readers."""
+        return self.page.get_by_role("dialog").or_(self.page.get_by_role("main"))
+
+    def choose(self, item: str, menu: str = "More actions") -> None:
+        """Open the menu whose button has `menu` in its name, and select an item."""
+        self.page.get_by_role("button", name=menu).click()
+        self.page.get_by_role("menuitem", name=item, exact=True).click()
+
     def link(self, name: str) -> Locator:
-        return self.page.get_by_role("main").get_by_role("link", name=name, exact=True)
+        return self._content().get_by_role("link", name=name, exact=True)
 
     def field(self, label: str) -> Locator:
-        return self.page.get_by_role("main").get_by_label(label, exact=True)
+        return self._content().get_by_label(label, exact=True)
 
     def see(self, text: str) -> None:
         """Wait until the page shows a text."""
         expect(self.page.locator("body")).to_contain_text(text)
+
+    def see_user(self, name: str) -> None:
+        """Wait until the page shows that it is logged in with this name."""
+        expect(self.button(f"User menu of {name}")).to_be_visible()
 
     def fill(self, fields: dict[str, str], parent: Locator | None = None) -> None:
         """Set inputs and selections by their labels."""
@@ -150,9 +162,12 @@ class Ui:
             else:
                 field.fill(value)
 
-    def confirm(self, button: str, fields: dict[str, str] | None = None) -> str:
-        """Click a button, fill in and submit its dialog, wait for the success, and return the dialog's title."""
-        self.button(button).click()
+    def confirm(self, button: str, fields: dict[str, str] | None = None, menu: str = "") -> str:
+        """Click a button or an item of `menu`, submit its dialog, wait for the success, and return the dialog's title."""
+        if menu:
+            self.choose(button, menu)
+        else:
+            self.button(button).click()
         dialog = self.page.get_by_role("dialog")
         title = dialog.get_by_role("heading").inner_text()
         self.fill(fields or {}, dialog)
@@ -172,7 +187,7 @@ class Ui:
         return [error for error in errors if not any(re.search(pattern, error) for pattern in expected)]
 
     def accessibility_violations(self) -> list[str]:
-        """Return the serious and critical violations that axe finds on the current page, in each theme."""
+        """Return the violations that axe finds on the current page, in each theme."""
         assert _AXE.exists(), "axe-core is not installed: run scripts/build-ui"
         if not self.page.evaluate("'axe' in window"):
             self.page.evaluate(_AXE.read_text())

@@ -1,15 +1,18 @@
 /** The frame around all pages, and the table of their paths. */
 
+import { CircleHelp, LogOut, Menu as MenuIcon, Monitor, Moon, Sun, UserRound, X } from "lucide-react";
 import { Component, type ReactNode, Suspense, lazy, useEffect, useState } from "react";
 import { Link, Navigate, Route, Routes, useLocation, useNavigate } from "react-router-dom";
 import { call, path, query } from "./api/client";
 import { session } from "./api/session";
-import { messageOf, refresh, useApi, useEventStream, useLive } from "./api/live";
+import { messageOf, refresh, useApi, useEventStream, useIsStale } from "./api/live";
 import type { CurrentIdentity, Named, Server } from "./api/types";
 import * as urls from "./api/urls";
+import { Connection } from "./components/Connection";
+import { Menu, Trigger } from "./components/Menu";
 import { Search } from "./components/Search";
 import { Action, Toasts } from "./components/actions";
-import { Empty, Load, Notice, Page, Select } from "./components/basics";
+import { Empty, Load, Page, Select } from "./components/basics";
 import { closeShell, closeShells, useShells } from "./components/shells";
 import { ScopeContext, useParameter, useScope } from "./context";
 import { helpFor, manualLink } from "./manual";
@@ -136,6 +139,8 @@ function Frame({ server, user, projects }: { server: Server; user: CurrentIdenti
   const isClustered = server.environment?.server_clustered ?? false;
   const rightsIn = (name: string) => rightsOf(user.access, projects, name);
   const rights = rightsIn(project);
+  const isStale = useIsStale();
+  const member = server.environment?.server_name ?? "";
   const home = HOMES.find((path) => mayOpen(rights, path));
   const refusal = home || names.length ? FORBIDDEN : <NoAccess user={user} />;
   return (
@@ -144,11 +149,13 @@ function Frame({ server, user, projects }: { server: Server; user: CurrentIdenti
         Skip to content
       </a>
       <div className="layout">
-        <Sidebar projects={names} author={nameOf(user)} member={server.environment?.server_name ?? ""} />
-        <TopBar />
+        <Sidebar projects={names} member={member} />
+        <TopBar user={user} />
         {/* The address changes before the page does. Browser tests wait for data-path. */}
-        <main id="main" tabIndex={-1} data-path={pathname}>
-          <Connection />
+        <main id="main" tabIndex={-1} data-path={pathname} className={isStale ? "stale" : undefined}>
+          <div className="connection">
+            <Connection member={member} />
+          </div>
           <Boundary key={project} resetOn={pathname}>
             <Routes>
               <Route index element={home ? <Navigate to={{ pathname: `/${home}`, search }} replace /> : refusal} />
@@ -181,7 +188,7 @@ function NoAccess({ user }: { user: CurrentIdentity }) {
   );
 }
 
-function Sidebar({ projects, author, member }: { projects: string[]; author: string; member: string }) {
+function Sidebar({ projects, member }: { projects: string[]; member: string }) {
   const scope = useScope();
   const { link, project, isClustered } = scope;
   const { pathname } = useLocation();
@@ -189,12 +196,6 @@ function Sidebar({ projects, author, member }: { projects: string[]; author: str
   const [isOpen, setOpen] = useState(false);
   useEffect(() => setOpen(false), [pathname]);
   const section = pathname.split("/")[1];
-  const logOut = async () => {
-    // Without quorum the login cannot be revoked, but this browser still forgets it.
-    await call("DELETE", urls.logins.current).catch(() => undefined);
-    session.clear();
-    location.assign("/ui/");
-  };
   return (
     <aside className={isOpen ? "open" : ""}>
       <div className="brand">
@@ -202,7 +203,7 @@ function Sidebar({ projects, author, member }: { projects: string[]; author: str
           <img src="/ui/icon.svg" alt="" /> lxd-node
         </Link>
         <button aria-expanded={isOpen} onClick={() => setOpen(!isOpen)}>
-          Menu
+          <MenuIcon /> Menu
         </button>
       </div>
       <div className="menu">
@@ -222,7 +223,7 @@ function Sidebar({ projects, author, member }: { projects: string[]; author: str
         )}
         <nav aria-label="Main">
           {menuOf(scope, isClustered).map((group) => {
-            const current = group.find((one) => one.section === entryOf(section));
+            const current = group.find((entry) => entry.section === entryOf(section));
             return (current ? group : group.slice(0, 1)).map((entry, index) => (
               <Link
                 key={entry.section}
@@ -230,44 +231,55 @@ function Sidebar({ projects, author, member }: { projects: string[]; author: str
                 className={index ? "child" : undefined}
                 aria-current={entry === current ? "page" : undefined}
               >
+                {index === 0 && <entry.icon />}
                 {entry.title}
               </Link>
             ));
           })}
         </nav>
         <OpenShells />
-        <div className="stack account">
-          <Select
-            label="Theme"
-            defaultValue={localStorage.getItem(THEME) ?? ""}
-            onChange={(event) => applyTheme(event.target.value)}
-            options={[
-              ["", "System"],
-              ["light", "Light"],
-              ["dark", "Dark"],
-            ]}
-          />
-          <small className="muted">
-            {author} on {member}
-          </small>
-          {session.get() && <Action label="Log out" run={logOut} />}
-        </div>
+        <small className="served-by">Served by {member}</small>
       </div>
     </aside>
   );
 }
 
-function TopBar() {
+function TopBar({ user }: { user: CurrentIdentity }) {
   const { link } = useScope();
   const section = useLocation().pathname.split("/")[1];
   return (
     <header className="top-bar">
       <Search />
       <OperationsDrawer />
-      <Link className="button" to={link(manualLink(helpFor(entryOf(section))))}>
-        Help
+      <Link className="button quiet" to={link(manualLink(helpFor(entryOf(section))))}>
+        <CircleHelp />
+        <span className="wide">Help</span>
       </Link>
+      <UserMenu user={user} />
     </header>
+  );
+}
+
+function UserMenu({ user }: { user: CurrentIdentity }) {
+  const logOut = async () => {
+    // Without quorum the login cannot be revoked, but this browser still forgets it.
+    await call("DELETE", urls.logins.current).catch(() => undefined);
+    session.clear();
+    location.assign("/ui/");
+  };
+  const face = (
+    <>
+      <UserRound />
+      <span className="wide">{nameOf(user)}</span>
+    </>
+  );
+  return (
+    <Menu name={`User menu of ${nameOf(user)}`} face={face}>
+      <Trigger label="Light theme" icon={Sun} onSelect={() => applyTheme("light")} />
+      <Trigger label="Dark theme" icon={Moon} onSelect={() => applyTheme("dark")} />
+      <Trigger label="System theme" icon={Monitor} onSelect={() => applyTheme("")} />
+      {session.get() && <Action label="Log out" icon={LogOut} run={logOut} />}
+    </Menu>
   );
 }
 
@@ -287,32 +299,12 @@ function OpenShells() {
               {title}
             </Link>
             <button aria-label={`Close the terminal of ${title}`} onClick={() => closeShell(shell)}>
-              ×
+              <X />
             </button>
           </div>
         );
       })}
     </nav>
-  );
-}
-
-/** Says so when the data on the page may be out of date. */
-function Connection() {
-  const isConnected = useLive((live) => live.isConnected);
-  const health = useLive((live) => live.health);
-  if (!isConnected) {
-    return (
-      <Notice kind="warn">
-        <strong>Not connected.</strong> The data shown may be stale. Reconnecting…
-      </Notice>
-    );
-  }
-  if (!health || health.has_quorum) return null;
-  return (
-    <Notice kind="bad">
-      <strong>The cluster has no quorum.</strong> The data shown may be stale, and the configuration cannot be changed.{" "}
-      {health.missing.length ? `Missing members: ${health.missing.join(", ")}.` : "A leader is being elected."}
-    </Notice>
   );
 }
 

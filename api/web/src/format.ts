@@ -7,7 +7,7 @@ export function bytes(count: number): string {
   return `${value.toFixed(power && value < 100 ? 1 : 0)} ${units[power]}`;
 }
 
-export const percent = (fraction: number) => `${(100 * fraction).toFixed(fraction < 0.1 ? 1 : 0)} %`;
+export const percent = (fraction: number) => `${(100 * fraction).toFixed(fraction < 0.1 ? 1 : 0)}%`;
 
 const DATE = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium" });
 
@@ -17,10 +17,17 @@ export function time(text: string | null | undefined): string {
   return date.getFullYear() > 1970 ? DATE.format(date) : "";
 }
 
+/** Return a rounded duration, such as "9 seconds" or "3 hours". */
 export function duration(seconds: number): string {
-  if (seconds < 120) return `${Math.max(Math.round(seconds), 0)} s`;
-  if (seconds < 7200) return `${Math.round(seconds / 60)} min`;
-  return seconds < 172_800 ? `${Math.round(seconds / 3600)} h` : `${Math.round(seconds / 86_400)} days`;
+  if (seconds < 120) return count(Math.max(Math.round(seconds), 0), "second");
+  if (seconds < 7200) return count(Math.round(seconds / 60), "minute");
+  return seconds < 172_800 ? count(Math.round(seconds / 3600), "hour") : count(Math.round(seconds / 86_400), "day");
+}
+
+/** Say how long ago something happened. Less than a minute is "just now". */
+export function ago(seconds: number): string {
+  if (seconds < 60) return "just now";
+  return `${seconds < 120 ? "1 minute" : duration(seconds)} ago`;
 }
 
 /** Say how old an estimate of disk usage is, as a suffix for the figure. A present value has no time. */

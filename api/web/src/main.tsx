@@ -1,5 +1,6 @@
 /** The entry point: finish a login if one is under way, then show the UI or say how to log in. */
 
+import { TooltipProvider } from "@radix-ui/react-tooltip";
 import { QueryClientProvider } from "@tanstack/react-query";
 import { createRoot } from "react-dom/client";
 import { RouterProvider, createBrowserRouter } from "react-router-dom";
@@ -35,7 +36,9 @@ void outcome.then((pending) => {
   });
   createRoot(document.getElementById("root")!).render(
     <QueryClientProvider client={cache}>
-      <RouterProvider router={router} future={{ v7_startTransition: true }} />
+      <TooltipProvider delayDuration={300}>
+        <RouterProvider router={router} future={{ v7_startTransition: true }} />
+      </TooltipProvider>
     </QueryClientProvider>,
   );
 });

@@ -1,5 +1,6 @@
 /** The menu, and who may open which page. */
 
+import { Archive, Box, Database, House, KeyRound, type LucideIcon, Network, Server, Settings } from "lucide-react";
 import { accessTabs } from "./pages/access";
 import type { Rights } from "./rights";
 
@@ -37,24 +38,29 @@ export interface Entry {
   title: string;
   /** The first segment of the page's path. */
   section: string;
+  /** The icon of the page's group. */
+  icon: LucideIcon;
 }
 
-/** The titles of the pages by their sections. The first page of a group stands for it. */
-const GROUPS: Record<string, string>[] = [
-  { home: "Home" },
-  {
-    instances: "Instances",
-    images: "Images",
-    profiles: "Profiles",
-    "placement-groups": "Placement groups",
-    trash: "Trash",
-  },
-  { pools: "Storage", volumes: "Volumes" },
-  { networks: "Networks", acls: "ACLs", addresses: "Addresses" },
-  { backups: "Backups", "backup-targets": "Backup targets" },
-  { cluster: "Cluster", risks: "Risks", operations: "Operations", history: "History" },
-  { access: "Access", projects: "Projects", certificates: "Certificates" },
-  { settings: "Settings", notifications: "Notifications" },
+/** The icon of each group, and the titles of its pages by their sections. The first page stands for the group. */
+const GROUPS: [LucideIcon, Record<string, string>][] = [
+  [House, { home: "Home" }],
+  [
+    Box,
+    {
+      instances: "Instances",
+      images: "Images",
+      profiles: "Profiles",
+      "placement-groups": "Placement groups",
+      trash: "Trash",
+    },
+  ],
+  [Database, { pools: "Storage", volumes: "Volumes" }],
+  [Network, { networks: "Networks", acls: "ACLs", addresses: "Addresses" }],
+  [Archive, { backups: "Backups", "backup-targets": "Backup targets" }],
+  [Server, { cluster: "Cluster", risks: "Risks", operations: "Operations", history: "History" }],
+  [KeyRound, { access: "Access", projects: "Projects", certificates: "Certificates" }],
+  [Settings, { settings: "Settings", notifications: "Notifications" }],
 ];
 /** The entries for the pages that have none of their own. */
 const PARENTS = new Map(Object.entries({ launch: "instances", identities: "access", groups: "access" }));
@@ -63,9 +69,9 @@ export const entryOf = (section: string) => PARENTS.get(section) ?? section;
 
 /** Return the groups of the pages that the user may open. None is empty. */
 export function menuOf(rights: Rights, isClustered: boolean): Entry[][] {
-  return GROUPS.map((group) =>
+  return GROUPS.map(([icon, group]) =>
     Object.entries(group)
       .filter(([section]) => mayOpen(rights, section) && (isClustered || section !== "placement-groups"))
-      .map(([section, title]) => ({ section, title: section === "cluster" && !isClustered ? "Server" : title })),
+      .map(([section, title]) => ({ section, icon, title: section === "cluster" && !isClustered ? "Server" : title })),
   ).filter((group) => group.length);
 }

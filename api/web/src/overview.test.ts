@@ -11,8 +11,8 @@ const on = (target: string, status: BackupSubject["status"], hour?: string) => (
 test.each([
   [[on("", "Unscheduled")], "", "Never"],
   [[on("a", "Pending")], "Pending", "Never"],
-  [[on("a", "OK", "09")], "OK", "3 h ago"],
-  [[on("a", "OK", "09"), on("b", "Failed", "01")], "Failed", "3 h ago"],
+  [[on("a", "OK", "09")], "OK", "3 hours ago"],
+  [[on("a", "OK", "09"), on("b", "Failed", "01")], "Failed", "3 hours ago"],
 ])("%j is %s, %s", (subjects, status, text) => {
   expect(backupOf(subjects, Date.parse("2030-01-01T12:00:00Z"))).toMatchObject({ status, text });
 });

@@ -148,7 +148,7 @@ def test_web_ui_shows_health_and_updates(api: Daemon, cluster: Cluster, cluster_
         ui.go("/instances/shown")
         ui.see("HTTP status 404")
         ui.confirm("Update")
-        expect(ui.page.get_by_text("healthy", exact=True)).to_be_visible()
+        expect(ui.page.get_by_text("Healthy", exact=True)).to_be_visible()
         assert ui.accessibility_violations() == []
         assert ui.take_errors(r"status of 50\d.*/state") == []  # It may be read while it stops.
     assert api.get("/1.0/instances/shown")["config"]["image.oci.digest"] == digest

@@ -353,7 +353,7 @@ def test_chromium_logs_in_renews_and_is_locked_out(cluster: Cluster, provider: P
         ui.page.locator("[name=password]").fill("any")
         ui.button("Sign-in").click()
         ui.button("Continue").click()
-        ui.see("Log out")
+        ui.see_user("mia@example.org")
         assert ui.page.url.startswith(f"{ui.origin}/ui/profiles")
         assert ui.page.context.cookies(ui.origin) == []
 

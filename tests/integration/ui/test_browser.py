@@ -291,7 +291,7 @@ def test_tenant_manages_its_network(browser: Browser, cluster: Cluster, tmp_path
         for key in ("timeout", "failure_count"):
             add_key(ui, f"healthcheck.{key}", "1")
         ui.save()
-        expect(ui.page.get_by_role("row", name="first")).to_contain_text("offline")
+        expect(ui.page.get_by_role("row", name="first")).to_contain_text("Offline")
         assert ui.accessibility_violations() == []
 
         ui.go("/addresses")
@@ -361,7 +361,7 @@ def test_offsite_backup_from_the_target_to_the_restore(
     ui.go("/instances/web/backups")
     ui.button("Back up instance web to far").click()
     stored = ui.page.get_by_role("table", name="backups", exact=True)
-    expect(stored).to_contain_text("Good")
+    expect(stored).to_contain_text("OK")
     assert ui.accessibility_violations() == []
     id = member.get("/1.0/offsite-backups?recursion=1&name=web")[0]["id"]
     write_note(member, "default", "web", "changed")
@@ -466,9 +466,9 @@ def test_pages_load_without_quorum_and_recover(ui: Ui, cluster: Cluster) -> None
     try:
         cluster.switch.cut(2)
         cluster.switch.cut(3)
-        ui.see("Missing members: m2, m3")
+        ui.see("m1 cannot reach m2, m3")
         ui.load("/cluster")
-        ui.see("The cluster has no quorum. The data shown may be stale")
+        ui.see("The cluster has no quorum. The data on this page may be out of date")
         ui.see("1 of 3")
         assert ui.accessibility_violations() == []
         ui.go("/instances")
@@ -540,18 +540,18 @@ def test_invited_administrator_logs_in_and_is_asked_before_a_link_replaces_that(
     ui.fill(passwords | {"Code from the app": accounts.totp_code(key)})
     assert ui.accessibility_violations() == []
     ui.button("Save and log in").click()
-    ui.see("ann on m1")
-    ui.button("Log out").click()
+    ui.see_user("ann")
+    ui.choose("Log out", "User menu")
     ui.fill({"Name": "ann", "Password": accounts.PASSWORD, "Code": accounts.totp_code(key, steps_ahead=1)})
     assert ui.take_errors("status of (403|503)") == []  # The page may still have been loading at the logout.
     assert ui.accessibility_violations() == []
     ui.button("Log in").click()
-    ui.see("ann on m1")
+    ui.see_user("ann")
 
     ui.page.goto(ui.origin + cluster[1].post("/1.0/logins", None)["path"])
     ui.follow("Stay logged in as ann")
-    ui.see("ann on m1")
+    ui.see_user("ann")
     ui.page.goto(ui.origin + cluster[1].post("/1.0/logins", None)["path"])
     ui.button("Use the link").click()
-    ui.see("root on m1")
+    ui.see_user("root")
     cluster[1].delete("/1.0/auth/identities/password/ann")

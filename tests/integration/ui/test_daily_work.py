@@ -174,7 +174,7 @@ def test_list_charts_and_project_show_usage(ui: Ui, member: Daemon, cluster_fing
     config = {"healthcheck.command": "true", "healthcheck.interval": "1"}
     create(member, "default", "web", cluster_fingerprint, "m2", config=config, start=True)
     ui.go("/instances")
-    row = re.compile(r"Runningm2Container10\.95\.0\.[\d.]+ %[\d.]+ [KM]iBhealthy")
+    row = re.compile(r"Runningm2Container10\.95\.0\.[\d.]+%[\d.]+ [KM]iBHealthy")
     expect(ui.page.get_by_role("row", name="web")).to_contain_text(row)
     assert ui.accessibility_violations() == []
     within(60, "there is a history", lambda: len(samples(member, "/1.0/instances/web")) > 5)
@@ -298,7 +298,7 @@ def test_home_shows_all_projects_and_remedies_a_finding(ui: Ui, member: Daemon, 
     with temporary_project(member, "shop", {"features.profiles": "false", "features.images": "false"}):
         config = {"healthcheck.command": "false", "healthcheck.interval": "1", "healthcheck.start_period": "0"}
         create(member, "shop", "till", cluster_fingerprint, "m2", config=config, start=True)
-        expect(ui.page.get_by_role("row", name="till")).to_contain_text(re.compile("shopRunningunhealthyOffNever"))
+        expect(ui.page.get_by_role("row", name="till")).to_contain_text(re.compile("shopRunningUnhealthyOffNever"))
         expect(ui.page.get_by_role("row", name="m2")).to_contain_text("1 of 1 running")
         expect(ui.link("Instance is unhealthy")).to_have_attribute("href", "/ui/instances/till?project=shop")
         assert ui.accessibility_violations() == []
@@ -353,7 +353,7 @@ def test_certificate_logs_in_until_it_is_removed(cluster: Cluster, member: Daemo
         ui.see("Log in to lxd-node")
         client.trust(cluster.members, None)
         ui.log_in("/ui/profiles")
-        ui.see("laptop on m1")
+        ui.see_user("laptop")
         ui.confirm("Create profile", {"Name": "mine"})
         member.post("/1.0/profiles", {"name": "theirs"})
         expect(ui.link("theirs")).to_be_visible()  # The websocket has the certificate too.

@@ -113,7 +113,7 @@ def invite_viewer(ui: Ui, browser: Browser, member: Daemon) -> Ui:
     viewer.page.goto(link)
     viewer.fill(dict.fromkeys(("Password", "Repeat the password"), accounts.PASSWORD))
     viewer.button("Save and log in").click()
-    viewer.see("vera on m1")
+    viewer.see_user("vera")
     viewer.load("/")
     viewer.fill({"Name": "vera", "Password": accounts.PASSWORD})
     viewer.button("Log in").click()

@@ -116,7 +116,7 @@ def test_empty_server_becomes_a_cluster_with_a_pool_on_disks_and_networks(
         expect(consent).not_to_be_checked()
         consent.check()
         ui.button("Create").click()
-        expect(ui.page.get_by_role("row", name="fast")).to_contain_text(re.compile(r"Created.*iB of 51\d MiB"))
+        expect(ui.page.get_by_role("row", name="fast")).to_contain_text(re.compile(r"Ready.*iB of 51\d MiB"))
         check(ui)
         ui.follow("fast")
         ui.see("Used on m2")
@@ -135,7 +135,7 @@ def test_empty_server_becomes_a_cluster_with_a_pool_on_disks_and_networks(
             ui.page.get_by_role("combobox", name=f"Interface on {name}").select_option("eth0")
         check(ui)
         ui.button("Create").click()
-        expect(ui.page.get_by_role("row", name="lan")).to_contain_text("Created")
+        expect(ui.page.get_by_role("row", name="lan")).to_contain_text("Ready")
         assert first.get("/1.0/networks/lan?target=m2")["config"] == {"parent": "eth0"}
         assert first.get("/1.0/profiles/default")["devices"] == {
             "root": {"type": "disk", "path": "/", "pool": "fast"},

@@ -66,7 +66,7 @@ test("a read that an event overtakes finishes, and is then repeated", async () =
     await pass(500);
   }
   expect(read).toHaveBeenCalledTimes(1);
-  await pass(10_000);
+  await pass(8000);
   expect(read).toHaveBeenCalledTimes(2);
 });
 
@@ -89,7 +89,18 @@ test("a lost stream is reconnected with backoff, and everything is read again", 
     await pass(1);
   }
   sockets[0].onopen!();
+  await pass(0);
   expect(read).toHaveBeenCalledTimes(1);
+});
+
+test("a stream is replaced when it falls silent, but not while it has heartbeats", async () => {
+  for (let beat = 0; beat < 10; beat++) {
+    await pass(3000);
+    emit("health", { quorum: true });
+  }
+  expect(sockets).toHaveLength(1);
+  await pass(11_000);
+  expect(sockets).toHaveLength(2);
 });
 
 test("a stopped stream is not reconnected", async () => {

@@ -122,14 +122,15 @@ export function refresh(...prefixes: string[]): void {
 }
 
 interface Live {
-  isConnected: boolean;
+  /** While the server does not respond, the time of its last message, in milliseconds. */
+  lostAt?: number;
   health?: Health;
   /** The operations seen in events, by ID, in the order in which they began. */
   operations: ReadonlyMap<string, Operation & { project: string }>;
 }
 
 const MAX_OPERATIONS = 200;
-let live: Live = { isConnected: true, operations: new Map() };
+let live: Live = { operations: new Map() };
 const listeners = new Set<() => void>();
 
 function update(change: Partial<Live>): void {
@@ -146,6 +147,16 @@ export function useLive<T>(select: (live: Live) => T): T {
   return useSyncExternalStore(subscribe, () => select(live));
 }
 
+/** Return whether the data on the page may be out of date, because the server is lost or has no quorum. */
+export function useIsStale(): boolean {
+  return useLive((live) => live.lostAt !== undefined || live.health?.has_quorum === false);
+}
+
+/** Read everything again. A read that is under way is aborted, because it may be waiting for a dead member. */
+function readAgain(): void {
+  void cache.cancelQueries().then(() => cache.invalidateQueries());
+}
+
 type Event =
   | { type: "lifecycle"; metadata: { action: string } }
   | { type: "operation"; metadata: Operation; project?: string }
@@ -156,7 +167,8 @@ function handle(event: Event): void {
     const operation = { ...event.metadata, project: event.project || "default" };
     update({ operations: new Map([...new Map(live.operations).set(operation.id, operation)].slice(-MAX_OPERATIONS)) });
   } else if (event.type === "health") {
-    if (live.health && JSON.stringify(live.health) !== JSON.stringify(event.metadata)) refresh("/");
+    if (JSON.stringify(live.health) === JSON.stringify(event.metadata)) return;
+    if (live.health) readAgain();
     update({ health: event.metadata });
   } else if (!READS.test(event.metadata.action)) {
     const affected = Object.entries(AFFECTED).filter(([start]) => event.metadata.action.startsWith(start));
@@ -169,34 +181,52 @@ export function useEventStream(access: Access): void {
   useEffect(() => followEvents(), [access]);
 }
 
-/** Follow the event stream, and reconnect whenever it ends, until the returned function is called. */
+/** The server repeats its health event every three seconds. After a power cut, no connection is closed. */
+const MAX_SILENCE_MS = 10_000;
+
+/** Follow the event stream, and reconnect whenever it ends or falls silent, until the returned function is called. */
 export function followEvents(): () => void {
   let stream: WebSocket;
   let timer: ReturnType<typeof setTimeout>;
   let failures = 0;
-  const connect = () => {
-    stream = socket(query(urls.server.events, { type: "lifecycle,operation,health", "all-projects": "true" }));
-    stream.onopen = () => {
-      cache.getQueryCache().getAll().forEach(invalidate); // Anything may have happened in between.
-      failures = 0;
-      update({
-        isConnected: true,
-        operations: new Map([...live.operations].filter(([, one]) => one.status_code >= 200)),
-      });
-    };
-    stream.onmessage = (message) => handle(JSON.parse(message.data));
-    stream.onclose = () => {
-      update({ isConnected: false });
-      refresh("/1.0?"); // The login may have ended.
-      timer = setTimeout(connect, Math.min(500 * 2 ** failures++, 5000));
-    };
-  };
-  connect();
-  return () => {
+  let heardAt = live.lostAt ?? Date.now();
+  const schedule = (step: () => void, milliseconds: number) => {
     clearTimeout(timer);
+    timer = setTimeout(step, milliseconds);
+  };
+  const disconnect = () => {
+    clearTimeout(timer);
+    stream.onopen = null;
+    stream.onmessage = null;
     stream.onclose = null;
     stream.close();
   };
+  const lose = () => {
+    disconnect();
+    update({ lostAt: heardAt });
+    refresh("/1.0?"); // The login may have ended.
+    schedule(connect, Math.min(500 * 2 ** failures++, 5000));
+  };
+  const connect = () => {
+    stream = socket(query(urls.server.events, { type: "lifecycle,operation,health", "all-projects": "true" }));
+    schedule(lose, MAX_SILENCE_MS);
+    stream.onopen = () => {
+      // Anything may have happened in between.
+      if (live.lostAt === undefined) cache.getQueryCache().getAll().forEach(invalidate);
+      else readAgain();
+      failures = 0;
+      const ended = [...live.operations].filter(([, operation]) => operation.status_code >= 200);
+      update({ lostAt: undefined, operations: new Map(ended) });
+    };
+    stream.onmessage = (message) => {
+      heardAt = Date.now();
+      schedule(lose, MAX_SILENCE_MS);
+      handle(JSON.parse(message.data));
+    };
+    stream.onclose = lose;
+  };
+  connect();
+  return disconnect;
 }
 
 export function messageOf(error: unknown): string {

@@ -1,5 +1,6 @@
 /** The search over pages, objects, settings and the titles of the manual. Its lists are read only while it is open. */
 
+import { Search as SearchIcon } from "lucide-react";
 import { type KeyboardEvent, useEffect, useId, useState } from "react";
 import { useNavigate } from "react-router-dom";
 import { path, query } from "../api/client";
@@ -37,7 +38,7 @@ export function Search() {
   return (
     <>
       <button className="find" aria-haspopup="dialog" aria-keyshortcuts="Control+K" onClick={() => setOpen(true)}>
-        Search everything <kbd aria-hidden>Ctrl K</kbd>
+        <SearchIcon /> Search everything <kbd aria-hidden>Ctrl K</kbd>
       </button>
       {isOpen && (
         <Overlay label="Search everything" className="finder" onClose={() => setOpen(false)}>

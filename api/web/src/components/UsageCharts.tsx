@@ -69,7 +69,7 @@ function Charts({ history }: { history: UsageHistory }) {
       <Suspense>
         <Chart
           {...axis}
-          title="CPU (one core is 100 %)"
+          title="CPU (one core is 100%)"
           series={{ used: of("cpu") }}
           format={format.percent}
           minTop={0.1}

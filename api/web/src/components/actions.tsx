@@ -1,8 +1,11 @@
 /** Buttons that send requests, with their dialogs and their feedback. */
 
-import { type FormEvent, type ReactNode, useEffect, useId, useRef, useState, useSyncExternalStore } from "react";
+import * as RadixDialog from "@radix-ui/react-dialog";
+import { Trash2, X } from "lucide-react";
+import { type FormEvent, type ReactNode, useEffect, useRef, useState, useSyncExternalStore } from "react";
 import { messageOf, refresh } from "../api/live";
 import { useRetention } from "../context";
+import { OutsideMenu, Trigger, type TriggerProps } from "./Menu";
 import { Notice } from "./basics";
 
 interface Toast {
@@ -36,12 +39,12 @@ export function notify(kind: Toast["kind"], text: string): void {
 
 export function Toasts() {
   return (
-    <div className="toasts" role="status">
+    <div className="toasts" role="status" aria-live="polite">
       {useSyncExternalStore(subscribe, () => toasts).map(({ id, kind, text }) => (
         <div key={id} className={`notice ${kind}`}>
           <span>{text}</span>
           <button aria-label="Dismiss" onClick={() => dismiss(id)}>
-            ×
+            <X />
           </button>
         </div>
       ))}
@@ -49,15 +52,20 @@ export function Toasts() {
   );
 }
 
+function useIsMounted() {
+  const isMounted = useRef(false);
+  useEffect(() => {
+    isMounted.current = true;
+    return () => void (isMounted.current = false);
+  }, []);
+  return isMounted;
+}
+
 /** Track one request at a time. `run` resolves to whether it succeeded. If the user has left, a failure is a toast. */
 export function useRequest() {
   const [isBusy, setBusy] = useState(false);
   const [error, setError] = useState("");
-  const isShown = useRef(false);
-  useEffect(() => {
-    isShown.current = true;
-    return () => void (isShown.current = false);
-  }, []);
+  const isShown = useIsMounted();
   const run = async (work: () => Promise<unknown>, done?: string): Promise<boolean> => {
     setBusy(true);
     setError("");
@@ -77,36 +85,20 @@ export function useRequest() {
   return { isBusy, error, run };
 }
 
-interface ActionProps {
-  label: string;
-  /** The name for screen readers, where several buttons have the same label. */
-  name?: string;
-  kind?: "primary" | "danger";
-  disabled?: boolean;
+interface ActionProps extends TriggerProps {
   /** The message after a success. */
   done?: string;
 }
 
-/** A button that sends a request at once. */
-export function Action({ label, name, kind, disabled, done, run }: ActionProps & { run: () => Promise<unknown> }) {
+/** A button, or an item of a `Menu`, that sends a request at once. */
+export function Action({ done, run, ...look }: ActionProps & { run: () => Promise<unknown> }) {
   const request = useRequest();
   const work = () =>
     run().catch((error) => {
       notify("bad", messageOf(error));
       throw error;
     });
-  return (
-    <button
-      type="button"
-      className={kind}
-      aria-label={name}
-      aria-busy={request.isBusy}
-      disabled={disabled || request.isBusy}
-      onClick={() => void request.run(work, done)}
-    >
-      {label}
-    </button>
-  );
+  return <Trigger {...look} isBusy={request.isBusy} onSelect={() => void request.run(work, done)} />;
 }
 
 /** The values of a dialog's form, by the names of its fields. */
@@ -126,40 +118,30 @@ interface DialogProps extends ActionProps {
   children: ReactNode;
 }
 
-/** A button that first opens a dialog, with a question or a form. A failure is shown there, and keeps the input. */
+/** Like `Action`, but first opens a dialog with a question or a form. A failure is shown there, and keeps the input. */
 export function DialogAction(props: DialogProps) {
   const [isOpen, setOpen] = useState(false);
   return (
     <>
-      <button className={props.kind} aria-label={props.name} disabled={props.disabled} onClick={() => setOpen(true)}>
-        {props.label}
-      </button>
-      {isOpen && <Dialog {...props} onClose={() => setOpen(false)} />}
+      <Trigger {...props} onSelect={() => setOpen(true)} />
+      {isOpen && <FormDialog {...props} onClose={() => setOpen(false)} />}
     </>
   );
 }
 
-function Dialog({
-  title,
-  label,
-  submit,
-  kind,
-  done,
-  run,
-  result,
-  children,
-  onClose,
-}: DialogProps & { onClose: () => void }) {
-  const dialog = useRef<HTMLDialogElement>(null);
-  const id = useId();
+function FormDialog(props: DialogProps & { onClose: () => void }) {
+  const { title, label, submit, kind, done, run, result, children, onClose } = props;
   const request = useRequest();
   // A title that counts objects would change while the request works through them.
   const [heading] = useState(title);
   const [shown, setShown] = useState<ReactNode>(null);
-  useEffect(() => dialog.current?.showModal(), []);
+  // The request may end after the user has closed this dialog and opened the next one.
+  const isOpen = useIsMounted();
+  const close = () => void (isOpen.current && onClose());
 
   const onSubmit = (event: FormEvent<HTMLFormElement>) => {
     event.preventDefault();
+    event.stopPropagation(); // React would pass the event on to a form around the dialog's button.
     const form = new FormData(event.currentTarget);
     const values = {
       form,
@@ -168,7 +150,6 @@ function Dialog({
     };
     void request.run(async () => {
       const value = await run(values);
-      const close = () => dialog.current?.close();
       const outcome = result?.(value as never, close);
       if (outcome) setShown(outcome);
       else close();
@@ -176,13 +157,13 @@ function Dialog({
   };
 
   return (
-    <dialog ref={dialog} aria-labelledby={id} onClose={onClose}>
+    <Dialog keepsInput onClose={close}>
       <form onSubmit={onSubmit}>
-        <h2 id={id}>{heading}</h2>
+        <RadixDialog.Title>{heading}</RadixDialog.Title>
         <div className="stack">{shown ?? children}</div>
         {request.error && <Notice kind="bad">{request.error}</Notice>}
         <div className="row end">
-          <button type="button" onClick={() => dialog.current?.close()}>
+          <button type="button" onClick={close}>
             {shown || request.isBusy ? "Close" : "Cancel"}
           </button>
           {!shown && (
@@ -196,34 +177,48 @@ function Dialog({
           )}
         </div>
       </form>
-    </dialog>
+    </Dialog>
+  );
+}
+
+interface FrameProps {
+  className?: string;
+  /** A click beside the dialog does not close it, because the user would lose what they have typed. */
+  keepsInput?: boolean;
+  onClose: () => void;
+  children: ReactNode;
+}
+
+/** A modal dialog, which is open while it is rendered. */
+function Dialog({ className = "", keepsInput, onClose, children }: FrameProps) {
+  const [opener] = useState(document.activeElement as HTMLElement | null);
+  return (
+    <RadixDialog.Root open onOpenChange={onClose}>
+      <RadixDialog.Portal>
+        <RadixDialog.Overlay className="backdrop">
+          <RadixDialog.Content
+            className={`dialog ${className}`}
+            aria-describedby={undefined}
+            onInteractOutside={(event) => keepsInput && event.preventDefault()}
+            onCloseAutoFocus={() => opener?.focus()}
+          >
+            <OutsideMenu>{children}</OutsideMenu>
+          </RadixDialog.Content>
+        </RadixDialog.Overlay>
+      </RadixDialog.Portal>
+    </RadixDialog.Root>
   );
 }
 
 /** A dialog without a form, which is open while it is rendered. A click beside it closes it. */
-export function Overlay({
-  label,
-  className,
-  onClose,
-  children,
-}: {
-  label: string;
-  className: string;
-  onClose: () => void;
-  children: ReactNode;
-}) {
-  const dialog = useRef<HTMLDialogElement>(null);
-  useEffect(() => dialog.current?.showModal(), []);
+export function Overlay({ label, children, ...frame }: FrameProps & { label: string }) {
   return (
-    <dialog
-      ref={dialog}
-      className={`overlay ${className}`}
-      aria-label={label}
-      onClose={(event) => event.target === dialog.current && onClose()}
-      onClick={(event) => event.target === dialog.current && dialog.current.close()}
-    >
+    <Dialog {...frame}>
+      <RadixDialog.Title asChild>
+        <span className="hidden">{label}</span>
+      </RadixDialog.Title>
       <div className="stack">{children}</div>
-    </dialog>
+    </Dialog>
   );
 }
 
@@ -248,6 +243,7 @@ export function Delete({ noun, name, run, usesTrash, children }: DeleteProps) {
     <DialogAction
       label="Delete"
       name={`Delete ${noun} ${name}`}
+      icon={Trash2}
       kind="danger"
       title={`Delete ${noun} ${name}?`}
       done={`Deleted ${noun} ${name}`}

@@ -1,19 +1,25 @@
 /** The building blocks of every page. */
 
+import * as RadixTooltip from "@radix-ui/react-tooltip";
+import { ChevronLeft, CircleCheck, Info, type LucideIcon, OctagonAlert, TriangleAlert } from "lucide-react";
 import { type ComponentProps, type ReactNode, useEffect, useId, useState } from "react";
 import { Link, NavLink } from "react-router-dom";
 import { type Loaded, hasStatus } from "../api/live";
 import { useScope } from "../context";
+import * as format from "../format";
+import { toneOf, wordFor } from "../states";
 
 interface PageProps {
   title: string;
   parent?: [label: string, url: string];
   badge?: ReactNode;
+  /** A line below the title. */
+  subtitle?: ReactNode;
   actions?: ReactNode;
   children: ReactNode;
 }
 
-export function Page({ title, parent, badge, actions, children }: PageProps) {
+export function Page({ title, parent, badge, subtitle, actions, children }: PageProps) {
   const { link } = useScope();
   useEffect(() => {
     document.title = `${title} · lxd-node`;
@@ -24,6 +30,7 @@ export function Page({ title, parent, badge, actions, children }: PageProps) {
         <div>
           {parent && (
             <Link className="parent" to={link(parent[1])}>
+              <ChevronLeft />
               {parent[0]}
             </Link>
           )}
@@ -31,6 +38,7 @@ export function Page({ title, parent, badge, actions, children }: PageProps) {
             <h1>{title}</h1>
             {badge}
           </div>
+          {subtitle && <p className="muted">{subtitle}</p>}
         </div>
         <div className="row">{actions}</div>
       </header>
@@ -64,20 +72,67 @@ export function Tabs({ base, tabs }: { base: string; tabs: [label: string, suffi
   );
 }
 
-export function Empty({ title, children }: { title: string; children?: ReactNode }) {
+export function Empty({ title, icon: Icon, children }: { title: string; icon?: LucideIcon; children?: ReactNode }) {
   return (
     <div className="empty">
+      {Icon && <Icon />}
       <strong>{title}</strong>
       {children && <div>{children}</div>}
     </div>
   );
 }
 
-export function Notice({ kind, children }: { kind: "bad" | "warn" | "info"; children: ReactNode }) {
+const NOTICE_ICONS = { bad: OctagonAlert, warn: TriangleAlert, info: Info, good: CircleCheck };
+
+interface NoticeProps {
+  kind: keyof typeof NOTICE_ICONS;
+  icon?: LucideIcon;
+  children: ReactNode;
+}
+
+export function Notice({ kind, icon: Icon = NOTICE_ICONS[kind], children }: NoticeProps) {
   return (
-    <div className={`notice ${kind}`} role={kind === "info" ? "status" : "alert"}>
-      {children}
+    <div className={`notice ${kind}`} role={kind === "bad" || kind === "warn" ? "alert" : "status"}>
+      <Icon />
+      <div>{children}</div>
     </div>
+  );
+}
+
+/** Show `text` while the pointer or the focus is on the child, which must be one element. */
+export function Tooltip({ text, children }: { text: ReactNode; children: ReactNode }) {
+  return (
+    <RadixTooltip.Root>
+      <RadixTooltip.Trigger asChild>{children}</RadixTooltip.Trigger>
+      <RadixTooltip.Portal>
+        <RadixTooltip.Content className="tooltip" sideOffset={4} collisionPadding={8}>
+          {text}
+        </RadixTooltip.Content>
+      </RadixTooltip.Portal>
+    </RadixTooltip.Root>
+  );
+}
+
+/** Return the present time in milliseconds, and render again every so many `seconds`. */
+export function useNow(seconds: number): number {
+  const [now, setNow] = useState(Date.now);
+  useEffect(() => {
+    const timer = setInterval(() => setNow(Date.now()), 1000 * seconds);
+    return () => clearInterval(timer);
+  }, [seconds]);
+  return now;
+}
+
+/** Show a time of the API as "5 minutes ago", with the local date and time in a tooltip. */
+export function Ago({ time }: { time: string | null | undefined }) {
+  const now = useNow(10);
+  if (!time || !format.time(time)) return null;
+  return (
+    <Tooltip text={format.time(time)}>
+      <time dateTime={time} className="figure">
+        {format.ago((now - Date.parse(time)) / 1000)}
+      </time>
+    </Tooltip>
   );
 }
 
@@ -105,67 +160,9 @@ export function Load<T>({ from, children }: { from: Loaded<T>; children: (data: 
   );
 }
 
-const TONES: Record<string, string[]> = {
-  good: [
-    "Running",
-    "Ready",
-    "Online",
-    "Created",
-    "Success",
-    "Protected",
-    "online",
-    "healthy",
-    "Moves",
-    "Moves live",
-    "OK",
-    "Good",
-    "Verified",
-  ],
-  warn: [
-    "Frozen",
-    "starting",
-    "Evacuated",
-    "Pending",
-    "Blocked",
-    "Degraded",
-    "Failing over",
-    "Cancelled",
-    "moderate",
-    "Moving",
-    "Stops",
-    "Unscheduled",
-    "Suspect",
-    "Needs attention",
-    "No redundancy",
-    "Not set up",
-    "Incomplete",
-  ],
-  bad: [
-    "Error",
-    "Errored",
-    "Offline",
-    "Failing",
-    "Failure",
-    "Unprotected",
-    "Unavailable",
-    "high",
-    "offline",
-    "unhealthy",
-    "Down",
-    "Restarting",
-    "Unhealthy",
-    "Cannot move",
-    "Failed",
-    "Overdue",
-    "Missing",
-    "Damaged",
-    "At risk",
-  ],
-};
-
+/** Show a state of the API, with the word and the colour that `states.ts` has for it. */
 export function Badge({ children }: { children: string }) {
-  const tone = Object.keys(TONES).find((name) => TONES[name].includes(children));
-  return <span className={`badge ${tone ?? ""}`}>{children}</span>;
+  return <span className={`badge state ${toneOf(children)}`}>{wordFor(children)}</span>;
 }
 
 export function Meter({ label, fraction, text }: { label: string; fraction?: number; text: string }) {

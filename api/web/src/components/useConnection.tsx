@@ -1,5 +1,5 @@
 import { useState } from "react";
-import { Notice } from "./basics";
+import { Notice, Tooltip } from "./basics";
 
 export const ENDED = "The session has ended.";
 
@@ -11,9 +11,9 @@ export function useConnection(isExclusive: boolean) {
     <Notice kind="info">
       {ended} <button onClick={() => setAttempt({ force: false })}>Reconnect</button>{" "}
       {isExclusive && (
-        <button title="Disconnect any other client" onClick={() => setAttempt({ force: true })}>
-          Take over
-        </button>
+        <Tooltip text="Disconnect any other client">
+          <button onClick={() => setAttempt({ force: true })}>Take over</button>
+        </Tooltip>
       )}
     </Notice>
   );

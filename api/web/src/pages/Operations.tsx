@@ -1,3 +1,4 @@
+import { Activity } from "lucide-react";
 import { useEffect, useState } from "react";
 import { Link } from "react-router-dom";
 import { call, errorText, query } from "../api/client";
@@ -161,14 +162,16 @@ export function OperationsDrawer() {
   const close = () => setOpen(false);
   return (
     <>
-      <button aria-haspopup="dialog" onClick={() => setOpen(true)}>
-        Operations {running.length > 0 && <span className="badge count">{running.length}</span>}
+      <button className="quiet" aria-haspopup="dialog" onClick={() => setOpen(true)}>
+        <Activity />
+        <span className="wide">Operations</span>{" "}
+        {running.length > 0 && <span className="badge count">{running.length}</span>}
       </button>
       {isOpen && (
         <Overlay label="Operations" className="drawer" onClose={close}>
           <div className="section-header">
             <h2>Operations</h2>
-            <button onClick={(event) => event.currentTarget.closest("dialog")!.close()}>Close</button>
+            <button onClick={close}>Close</button>
           </div>
           <Load from={loaded}>
             {() => (
