@@ -13,6 +13,7 @@ import type {
   Member,
 } from "../api/types";
 import * as urls from "../api/urls";
+import { Endpoints } from "../components/Endpoints";
 import { type Column, Table } from "../components/Table";
 import { Badge, Empty, Load, Notice, Page, Section } from "../components/basics";
 import { InProject, useScope } from "../context";
@@ -20,7 +21,7 @@ import { keyOf, summaryOf } from "../findings";
 import * as format from "../format";
 import { backupOf, idOf, mayHaveCheck, wantsFailover } from "../overview";
 import { Checklist } from "./Checklist";
-import { Endpoints, isActive, statusOf } from "./Instances";
+import { isActive, statusOf } from "./Instances";
 import { Problem } from "./Problem";
 import { CHECK_SECONDS } from "./Risks";
 import { Protect } from "./protection";

@@ -4,6 +4,7 @@ import { call, path } from "../api/client";
 import { messageOf, useApi, useReadings } from "../api/live";
 import type { Image, Instance, InstanceState } from "../api/types";
 import * as urls from "../api/urls";
+import { Endpoints } from "../components/Endpoints";
 import { type Column, Table } from "../components/Table";
 import { Action, DialogAction, TrashHint } from "../components/actions";
 import { Badge, Check, Empty, Load, Page } from "../components/basics";
@@ -109,33 +110,6 @@ export function PowerActions({ instances, onDeleted }: { instances: Instance[]; 
       )}
     </>
   );
-}
-
-/** Where outside clients reach an instance. Without any such place, its internal addresses are shown as that. */
-export function Endpoints({ instance, state, limit }: { instance: Instance; state?: InstanceState; limit?: number }) {
-  const { isClustered } = useScope();
-  const endpoints = endpointsOf(instance, state);
-  const internal = addressesOf(state).slice(0, limit);
-  if (!endpoints.length)
-    return internal.length > 0 && <small className="subtitle">Only internal: {internal.join(", ")}</small>;
-  return endpoints.slice(0, limit).map(({ text, type, survives_failover }) => (
-    <div key={text}>
-      {/* A browser would break the line after the arrow's hyphen. */}
-      {text.split(/(->.)/).map((part, index) =>
-        index % 2 ? (
-          <span key={index} className="figure">
-            {part}
-          </span>
-        ) : (
-          part
-        ),
-      )}
-      {type === "local" && <small className="subtitle">Only from its own host</small>}
-      {type !== "local" && isClustered && (
-        <small className="subtitle">{survives_failover ? "Survives a failover" : "Lost if its member fails"}</small>
-      )}
-    </div>
-  ));
 }
 
 /** Return the columns for what causes no events. It is sampled while instances run, and less often if many do. */
