@@ -58,7 +58,7 @@ def main() -> None:
     _print_next_steps(members, options.dir)
     if has_page:
         _print_failover(members, options.dir)
-    _print_login_link(members[0])
+    _print_login_link(members, options.dir)
 
 
 def _parse() -> argparse.Namespace:
@@ -92,6 +92,8 @@ def _members(directory: Path, count: int) -> list[Daemon]:
         return [Daemon(directory / "m1")]
     cluster = _cluster(directory, count)
     cluster.switch.up(count)
+    for number in range(1, count + 1):
+        cluster.switch.heal(number)  # It may have been killed.
     return cluster.members
 
 
@@ -173,11 +175,14 @@ def _serve_page(members: list[Daemon]) -> bool:
 
 
 def _kill(directory: Path, name: str) -> None:
-    """Kill a member's daemon, fence and instances."""
-    members = _cluster(directory, len(list(directory.glob("m[0-9]*/raft")))).members
-    member = next((one for one in members if one.name == name and len(members) > 1), None)
+    """Cut a member's link, and kill its daemon, fence and instances."""
+    cluster = _cluster(directory, len(list(directory.glob("m[0-9]*/raft"))))
+    members = cluster.members
+    member = next((member for member in members if member.name == name and len(members) > 1), None)
     if member is None or not processes_of(member.directory):
         sys.exit(f'The demo in {directory} has no running cluster member "{name}". Start it: scripts/run --members 3')
+    # With its link up, the kernel would close the connections of the killed processes, which a dead host never does.
+    cluster.switch.cut(members.index(member) + 1)
     cut_power(member, processes_of(member.directory))
     print(f"{name} is dead. Its protected instances start elsewhere in about {_THRESHOLD + 7} seconds")
     print(f"To start it again: scripts/run --members {len(members)}{_directory_option(directory)}")
@@ -236,21 +241,26 @@ def _print_next_steps(members: list[Daemon], directory: Path) -> None:
     print(f"Stop:    scripts/run --stop{_directory_option(directory)}")
 
 
+def _visitor(directory: Path, members: list[Daemon]) -> Host:
+    """Return a host on the members' switch that is no member, and so sees their failures as a client does."""
+    return _cluster(directory, len(members)).switch.up(len(members) + 1)[-1]
+
+
 def _print_failover(members: list[Daemon], directory: Path) -> None:
     """Print the commands with which a visitor watches the page survive the death of its member."""
-    visitor = _cluster(directory, len(members)).switch.up(len(members) + 1)[-1]  # A host that is no member.
-    address = _start_relay(directory, visitor, f"{_PAGE_ADDRESS}:80", 8080)
+    address = _start_relay(directory, _visitor(directory, members), f"{_PAGE_ADDRESS}:80", 8080)
     location = members[0].get("/1.0/instances/web")["location"]
     print(f"Page:    http://{address}     leads to the fixed address {_PAGE_ADDRESS} of web, which runs on {location}")
     print(f"Watch:   while sleep 1; do busybox wget -Y off -qO- http://{address}; done")
     print(f"Kill:    scripts/run --kill {location}{_directory_option(directory)}     then another member serves it")
 
 
-def _print_login_link(member: Daemon) -> None:
-    """Make a member's API reachable from this host, and print a link to its web UI."""
+def _print_login_link(members: list[Daemon], directory: Path) -> None:
+    """Make the first member's API reachable from this host, and print a link to its web UI."""
+    member = members[0]
     options = []
     if member.host is not None:
-        options = ["--address", _start_relay(member.directory.parent, member.host, member.address, _API_PORT)]
+        options = ["--address", _start_relay(directory, _visitor(directory, members), member.address, _API_PORT)]
     elif not member.get("/1.0")["config"].get("core.https_address"):
         with _listen_on_loopback(_API_PORT) as probe:
             address = "{}:{}".format(*probe.getsockname())
