@@ -12,6 +12,8 @@ export interface TriggerProps {
   icon?: LucideIcon;
   kind?: "primary" | "danger";
   disabled?: boolean;
+  /** Show no button and no item. Unlike leaving the action out, this keeps its dialog open. */
+  hidden?: boolean;
 }
 
 interface Item extends TriggerProps {
@@ -38,11 +40,13 @@ interface MenuProps {
  */
 export function Menu({ name = "More actions", face, children }: MenuProps) {
   const [items, setItems] = useState<Items>(new Map());
-  const sorted = [...items].sort(([, a], [, b]) => Number(a.kind === "danger") - Number(b.kind === "danger"));
+  const sorted = [...items]
+    .filter(([, item]) => !item.hidden)
+    .sort(([, a], [, b]) => Number(a.kind === "danger") - Number(b.kind === "danger"));
   const button = useRef<HTMLButtonElement>(null);
   return (
     <>
-      {items.size > 0 && (
+      {sorted.length > 0 && (
         <Dropdown.Root modal={false}>
           <Dropdown.Trigger ref={button} className={face ? undefined : "icon"} aria-label={name}>
             {face ?? <Ellipsis />}
@@ -77,7 +81,7 @@ export function OutsideMenu({ children }: { children: ReactNode }) {
 
 /** A button, or an item if it is inside a `Menu`. */
 export function Trigger(props: TriggerProps & { isBusy?: boolean; onSelect: () => void }) {
-  const { label, name, icon: Icon, kind, isBusy, onSelect } = props;
+  const { label, name, icon: Icon, kind, hidden, isBusy, onSelect } = props;
   const disabled = props.disabled || isBusy;
   const setItems = useContext(MenuContext);
   const id = useId();
@@ -87,12 +91,12 @@ export function Trigger(props: TriggerProps & { isBusy?: boolean; onSelect: () =
   });
   useLayoutEffect(() => {
     setItems?.((items) =>
-      new Map(items).set(id, { label, icon: Icon, kind, disabled, select: () => latest.current() }),
+      new Map(items).set(id, { label, icon: Icon, kind, disabled, hidden, select: () => latest.current() }),
     );
-  }, [setItems, id, label, Icon, kind, disabled]);
+  }, [setItems, id, label, Icon, kind, disabled, hidden]);
   // This is apart from the update above, so that a changed item keeps its place.
   useLayoutEffect(() => () => setItems?.((items) => new Map([...items].filter(([key]) => key !== id))), [setItems, id]);
-  if (setItems) return null;
+  if (setItems || hidden) return null;
   return (
     <button type="button" className={kind} aria-label={name} aria-busy={isBusy} disabled={disabled} onClick={onSelect}>
       {Icon && !isBusy && <Icon />}

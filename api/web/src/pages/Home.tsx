@@ -19,9 +19,9 @@ import { Badge, Empty, Load, Notice, Page, Section } from "../components/basics"
 import { InProject, useScope } from "../context";
 import { keyOf, summaryOf } from "../findings";
 import * as format from "../format";
+import { isActive, statusOf } from "../instances";
 import { backupOf, idOf, mayHaveCheck, wantsFailover } from "../overview";
 import { Checklist } from "./Checklist";
-import { isActive, statusOf } from "./Instances";
 import { Problem } from "./Problem";
 import { CHECK_SECONDS } from "./Risks";
 import { Protect } from "./protection";

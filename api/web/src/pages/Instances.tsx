@@ -1,116 +1,24 @@
 import { useState } from "react";
 import { Link } from "react-router-dom";
-import { call, path } from "../api/client";
-import { messageOf, useApi, useReadings } from "../api/live";
-import type { Image, Instance, InstanceState } from "../api/types";
+import { path } from "../api/client";
+import { useApi, useReadings } from "../api/live";
+import type { Instance, InstanceState } from "../api/types";
 import * as urls from "../api/urls";
 import { Endpoints } from "../components/Endpoints";
+import { PowerActions } from "../components/PowerActions";
 import { type Column, Table } from "../components/Table";
-import { Action, DialogAction, TrashHint } from "../components/actions";
-import { Badge, Check, Empty, Load, Page } from "../components/basics";
+import { Badge, Empty, Load, Page } from "../components/basics";
 import { useScope } from "../context";
 import * as format from "../format";
-import { isTrue } from "../rights";
+import { isActive, isVm, statusOf } from "../instances";
 import { addressesOf, endpointsOf, usageBetween } from "../usage";
 
-/** Browsers open six connections to a server, and each waiting request holds one. The page needs the others. */
-const CONCURRENCY = 4;
-const SHUTDOWN_SECONDS = 60;
 const MAX_ADDRESSES = 4;
 /** Puts the rows of each stack below a heading. */
 export const BY_STACK = {
   name: (row: { stack?: string }) => row.stack ?? "",
   heading: (name: string) => (name ? `Stack ${name}` : "In no stack"),
 };
-
-export const isActive = (instance: Instance) => ["Running", "Ready", "Frozen"].includes(instance.status);
-const isRestarting = (instance: Instance) => instance.status !== "Error" && !!instance.failure?.is_restarting;
-/** A stop also ends the restarts of an instance, and the warning about a protected one that is down. */
-const isStoppable = (instance: Instance) =>
-  isActive(instance) ||
-  isRestarting(instance) ||
-  (instance.status === "Stopped" && !!instance.failure && isTrue(instance.expanded_config["cluster.failover"]));
-export const statusOf = (instance: Instance) => (isRestarting(instance) ? "Restarting" : instance.status);
-export const isVm = ({ type }: Instance | Image) => type === "virtual-machine";
-export const typeLabel = (one: Instance | Image) => (isVm(one) ? "Virtual machine" : "Container");
-
-/** Run `work` for all instances, and then fail with every error. */
-async function forEach(instances: Instance[], work: (instance: Instance) => Promise<unknown>): Promise<void> {
-  const queue = [...instances];
-  const errors: string[] = [];
-  const worker = async () => {
-    for (let next; (next = queue.shift());) {
-      const { name } = next;
-      await work(next).catch((error) => errors.push(`${name}: ${messageOf(error)}`));
-    }
-  };
-  await Promise.all(Array.from({ length: CONCURRENCY }, worker));
-  if (errors.length) throw new Error(errors.join("\n"));
-}
-
-/** The buttons that start, stop and delete one or more instances. Each skips those to which it does not apply. */
-export function PowerActions({ instances, onDeleted }: { instances: Instance[]; onDeleted?: () => void }) {
-  const { api, onInstance } = useScope();
-  const operable = instances.filter((one) => onInstance("can_update_state", one.name));
-  const deletable = instances.filter(
-    (one) => onInstance("can_delete", one.name) && (!isActive(one) || operable.includes(one)),
-  );
-  const active = operable.filter(isActive);
-  const startable = operable.filter((one) => ["Stopped", "Frozen"].includes(one.status));
-  const subject = (some: Instance[]) =>
-    some.length === 1 ? `instance ${some[0].name}` : format.count(some.length, "instance");
-  const names = (some: Instance[]) =>
-    some.length > 1 && <p className="names">{some.map((one) => one.name).join(", ")}</p>;
-  const change = ({ name }: Instance, action: string, force = false) =>
-    call("PUT", api(urls.instances.state(name)), { action, force, timeout: SHUTDOWN_SECONDS });
-  const remove = async (instance: Instance) => {
-    // The server would refuse only after the instance has been killed.
-    if (isTrue(instance.expanded_config["security.protection.delete"]))
-      throw new Error("It is locked against deletion. On its page, remove the lock under Protection first");
-    const needsStop = isActive(instance) || isRestarting(instance);
-    if (needsStop) await change(instance, "stop", true);
-    if (!(needsStop && instance.ephemeral)) await call("DELETE", api(urls.instances.one(instance.name)));
-  };
-  return (
-    <>
-      {operable.length > 0 && (
-        <Action
-          label="Start"
-          disabled={!startable.length}
-          run={() => forEach(startable, (one) => change(one, one.status === "Frozen" ? "unfreeze" : "start"))}
-        />
-      )}
-      {operable.length > 0 &&
-        Object.entries({ Restart: active, Stop: operable.filter(isStoppable) }).map(([label, some]) => (
-          <DialogAction
-            key={label}
-            label={label}
-            title={`${label} ${subject(some)}?`}
-            disabled={!some.length}
-            run={({ flag }) => forEach(some, (one) => change(one, label.toLowerCase(), flag("force")))}
-          >
-            {names(some)}
-            <Check name="force" label="Kill the processes instead of shutting down cleanly" />
-          </DialogAction>
-        ))}
-      {deletable.length > 0 && (
-        <DialogAction
-          label="Delete"
-          kind="danger"
-          title={`Delete ${subject(deletable)}?`}
-          done={`Deleted ${subject(deletable)}`}
-          run={() => forEach(deletable, remove).then(onDeleted)}
-        >
-          {names(deletable)}
-          <p>
-            {deletable.some(isActive) && "Running processes are killed. "}All files and snapshots are deleted.{" "}
-            {deletable.some((one) => one.ephemeral) ? "An ephemeral instance cannot be restored." : <TrashHint />}
-          </p>
-        </DialogAction>
-      )}
-    </>
-  );
-}
 
 /** Return the columns for what causes no events. It is sampled while instances run, and less often if many do. */
 function useStateColumns(running: number): Column<Instance>[] {

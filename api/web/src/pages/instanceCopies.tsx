@@ -9,8 +9,8 @@ import * as urls from "../api/urls";
 import { DialogAction, type Values, notify } from "../components/actions";
 import { Check, Input, Select } from "../components/basics";
 import { useScope, useTargets } from "../context";
+import { isActive } from "../instances";
 import { mainDevices, separateDevices } from "../instanceConfig";
-import { isActive } from "./Instances";
 import { LatestProgress } from "./Operations";
 import { useChoices } from "./instanceFields";
 
