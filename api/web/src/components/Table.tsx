@@ -1,6 +1,9 @@
+import { ChevronRight, SearchX } from "lucide-react";
 import { Fragment, type ReactNode, useState } from "react";
 import { useParameter } from "../context";
+import { groupBy } from "../stacks";
 import { Empty } from "./basics";
+import "./table.css";
 
 export interface Column<T> {
   title: string;
@@ -9,6 +12,8 @@ export interface Column<T> {
   /** Sorts the rows instead of the text. */
   number?: (row: T) => number | undefined;
   render?: (row: T) => ReactNode;
+  /** The cell of a row that stands for these rows. See `nest`. */
+  summary?: (rows: T[]) => ReactNode;
   /** Hidden on narrow screens. */
   minor?: boolean;
 }
@@ -27,23 +32,32 @@ interface Props<T> {
   bulk?: (rows: T[]) => ReactNode;
   /** Keeps the rows with the same name together, below a heading. */
   group?: { name: (row: T) => string; heading: (name: string) => ReactNode };
+  /** Folds the rows with the same key into one row, which shows each column's `summary`. The key "" folds nothing. */
+  nest?: {
+    key: (row: T) => string;
+    /** What the rows are together, such as "stack shop", for screen readers. */
+    name: (rows: T[]) => string;
+    actions?: (rows: T[]) => ReactNode;
+  };
 }
 
 const PAGE = 100;
 const collator = new Intl.Collator(undefined, { numeric: true });
 
 /** A table with search, sorting, pages and selection. */
-export function Table<T>({ label, rows, columns, id, empty, searchable, keywords, actions, bulk, group }: Props<T>) {
+export function Table<T>(props: Props<T>) {
+  const { label, rows, columns, id, empty, searchable, keywords, actions, bulk, group, nest } = props;
   const [linked, setLinked] = useParameter("search");
   // The URL changes later than the input must.
   const [search, setSearch] = useState(searchable ? linked : "");
   const [order, setOrder] = useState({ column: searchable ? 0 : -1, sign: 1 });
   const [wantedPage, setPage] = useState(0);
   const [selection, setSelection] = useState<ReadonlySet<string>>(new Set());
+  const [unfolded, setUnfolded] = useState<ReadonlyMap<string, boolean>>(new Map());
   if (!rows.length) return empty;
 
   const words = search.toLowerCase().split(/\s+/).filter(Boolean);
-  const texts = [keywords, ...columns.map((one) => one.text)];
+  const texts = [keywords, ...columns.map((column) => column.text)];
   const shown = rows.filter((row) =>
     words.every((word) => texts.some((text) => text?.(row).toLowerCase().includes(word))),
   );
@@ -52,13 +66,82 @@ export function Table<T>({ label, rows, columns, id, empty, searchable, keywords
   const number = columns[order.column]?.number;
   if (number) shown.sort((a, b) => order.sign * ((number(a) ?? -1) - (number(b) ?? -1)));
   if (group) shown.sort((a, b) => collator.compare(group.name(a), group.name(b)));
-  const pages = Math.ceil(shown.length / PAGE);
+  const keyOf = (row: T) => nest?.key(row) ?? "";
+  const entries = groupBy(shown, keyOf);
+  const pages = Math.ceil(entries.length / PAGE);
   const page = Math.min(wantedPage, Math.max(pages - 1, 0));
   const selected = shown.filter((row) => selection.has(id(row)));
   const select = (changed: T[], isOn: boolean) => {
     const next = new Set(selection);
     changed.forEach((row) => (isOn ? next.add(id(row)) : next.delete(id(row))));
     setSelection(next);
+  };
+
+  const hasNests = rows.some(keyOf);
+  const hasActions = !!(actions || nest?.actions);
+  const checkbox = (name: string, own: T[]) =>
+    bulk && (
+      <td className="select">
+        <input
+          type="checkbox"
+          aria-label={`Select ${name}`}
+          checked={own.every((row) => selection.has(id(row)))}
+          onChange={(event) => select(own, event.target.checked)}
+        />
+      </td>
+    );
+  const cells = (content: (column: Column<T>) => ReactNode, buttons: ReactNode, fold?: ReactNode) => (
+    <>
+      {columns.map((column, index) => (
+        <td key={column.title} className={column.minor ? "minor" : ""}>
+          {hasNests && !index ? (
+            <div className="foldable">
+              {fold ?? <span className="no-icon" />}
+              <div>{content(column)}</div>
+            </div>
+          ) : (
+            content(column)
+          )}
+        </td>
+      ))}
+      {hasActions && (
+        <td>
+          <div className="row actions">{buttons}</div>
+        </td>
+      )}
+    </>
+  );
+  const plainRow = (row: T) => (
+    <tr key={id(row)} className={keyOf(row) ? "child" : undefined}>
+      {checkbox(id(row), [row])}
+      {cells((column) => (column.render ?? column.text)?.(row), actions?.(row))}
+    </tr>
+  );
+  const nestedRows = (matches: T[]) => {
+    const nestKey = keyOf(matches[0]);
+    // The summary and the actions cover the rows that the search hides too.
+    const all = rows.filter((row) => keyOf(row) === nestKey);
+    const isOpen = unfolded.get(nestKey) ?? words.length > 0;
+    const fold = (
+      <button
+        type="button"
+        className="quiet fold"
+        aria-label={`Contents of ${nest!.name(all)}`}
+        aria-expanded={isOpen}
+        onClick={() => setUnfolded(new Map(unfolded).set(nestKey, !isOpen))}
+      >
+        <ChevronRight />
+      </button>
+    );
+    return (
+      <>
+        <tr>
+          {checkbox(nest!.name(all), matches)}
+          {cells((column) => column.summary?.(all), nest!.actions?.(all), fold)}
+        </tr>
+        {isOpen && matches.map(plainRow)}
+      </>
+    );
   };
 
   return (
@@ -73,6 +156,7 @@ export function Table<T>({ label, rows, columns, id, empty, searchable, keywords
             onChange={(event) => {
               setSearch(event.target.value);
               setLinked(event.target.value);
+              setUnfolded(new Map());
             }}
           />
           {bulk && selected.length > 0 && (
@@ -116,7 +200,7 @@ export function Table<T>({ label, rows, columns, id, empty, searchable, keywords
                     )}
                   </th>
                 ))}
-                {actions && (
+                {hasActions && (
                   <th>
                     <span className="hidden">Actions</span>
                   </th>
@@ -124,49 +208,28 @@ export function Table<T>({ label, rows, columns, id, empty, searchable, keywords
               </tr>
             </thead>
             <tbody>
-              {shown.slice(page * PAGE, (page + 1) * PAGE).map((row, index, all) => (
-                <Fragment key={id(row)}>
-                  {group && (!index || group.name(all[index - 1]) !== group.name(row)) && (
+              {entries.slice(page * PAGE, (page + 1) * PAGE).map((entry, index, all) => (
+                <Fragment key={keyOf(entry[0]) ? `nest ${keyOf(entry[0])}` : id(entry[0])}>
+                  {group && (!index || group.name(all[index - 1][0]) !== group.name(entry[0])) && (
                     <tr className="group">
-                      <th scope="rowgroup" colSpan={columns.length + Number(!!bulk) + Number(!!actions)}>
-                        {group.heading(group.name(row))}
+                      <th scope="rowgroup" colSpan={columns.length + Number(!!bulk) + Number(hasActions)}>
+                        {group.heading(group.name(entry[0]))}
                       </th>
                     </tr>
                   )}
-                  <tr>
-                    {bulk && (
-                      <td className="select">
-                        <input
-                          type="checkbox"
-                          aria-label={`Select ${id(row)}`}
-                          checked={selection.has(id(row))}
-                          onChange={(event) => select([row], event.target.checked)}
-                        />
-                      </td>
-                    )}
-                    {columns.map((column) => (
-                      <td key={column.title} className={column.minor ? "minor" : ""}>
-                        {(column.render ?? column.text)?.(row)}
-                      </td>
-                    ))}
-                    {actions && (
-                      <td>
-                        <div className="row actions">{actions(row)}</div>
-                      </td>
-                    )}
-                  </tr>
+                  {keyOf(entry[0]) ? nestedRows(entry) : plainRow(entry[0])}
                 </Fragment>
               ))}
             </tbody>
           </table>
         </div>
       ) : (
-        <Empty title={`No ${label} match "${search}"`} />
+        <Empty icon={SearchX} title={`No ${label} match "${search}"`} />
       )}
       {pages > 1 && (
         <nav className="row pages" aria-label="Pages">
           <span className="muted">
-            {page * PAGE + 1} to {Math.min((page + 1) * PAGE, shown.length)} of {shown.length}
+            {page * PAGE + 1} to {Math.min((page + 1) * PAGE, entries.length)} of {entries.length}
           </span>
           <button type="button" disabled={page === 0} onClick={() => setPage(page - 1)}>
             Previous
