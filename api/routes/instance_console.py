@@ -8,10 +8,11 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, operation, raw, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.instances import find_local_instance
-from lxdnode.api.types.instances import ConsolePost, Output
+from lxdnode.api.types.instances import ConsolePost, EarlierOutput, Output
 from lxdnode.drivers.config import is_true
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.sessions import console
+from lxdnode.node.machinery.timeutil import to_datetime
 
 blueprint = ApiBlueprint("instance_console", __name__)
 
@@ -57,7 +58,10 @@ async def show_output(request: ApiRequest) -> Response:
     instance = await find_local_instance(request)
     cursor = request.query.get("cursor", "")
     wait = is_true(request.query.get("wait"))
-    return sync(Output(*await console.read_output(request.services.instances.runner, instance, cursor, wait=wait)))
+    text, cursor = await console.read_output(request.services.instances.runner, instance, cursor, wait=wait)
+    status = instance.status
+    earlier = EarlierOutput(status.logs_left_on, to_datetime(status.logs_left_at)) if status.logs_left_on else None
+    return sync(Output(text, cursor, earlier))
 
 
 @blueprint.api_route("DELETE", "/1.0/instances/<name>/console", permission=Permission.CONSOLE, extension="console")

@@ -285,11 +285,22 @@ class State(msgspec.Struct):
     exit_status: int | msgspec.UnsetType = msgspec.UNSET
 
 
+class EarlierOutput(msgspec.Struct):
+    """The member on which an instance wrote its output until it last moved or failed over, and the time of that."""
+
+    location: str
+    until: datetime
+
+
 class Output(msgspec.Struct):
-    """A part of an instance's console log, and the `cursor` with which to request the next."""
+    """A part of an instance's console log, and the `cursor` with which to request the next.
+
+    The log does not move with the instance. `earlier` is null unless the instance has run on another member.
+    """
 
     output: str
     cursor: str
+    earlier: EarlierOutput | None
 
 
 class FailoverPost(msgspec.Struct):

@@ -10,7 +10,7 @@ import click
 from lxdnode.node.cli.arguments import project_option
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import escape_lines
+from lxdnode.node.cli.output import escape_lines, escape_unprintable, format_time
 
 _RETRY_INTERVAL = 1.0
 
@@ -29,6 +29,8 @@ def logs(directory: str | None, project: str, follow: bool, instance: str) -> No
 def read_output(client: Client, project: str, instance: str, *, follow: bool, tail: int | None = None) -> Iterator[str]:
     """Yield an instance's output in pieces that are safe to print. With `follow`, wait for more and never end.
 
+    If earlier output has stayed on another member, a note on standard error says so.
+
     Args:
         tail: Of the output so far, yield only this many of the last lines.
     """
@@ -44,8 +46,9 @@ def read_output(client: Client, project: str, instance: str, *, follow: bool, ta
 
 def _read_from(client: Client, project: str, instance: str, cursor: str, *, follow: bool) -> Iterator[tuple[str, str]]:
     """Yield the pieces of output after a cursor, each with the cursor at its end."""
+    is_first = not cursor
     while True:
-        query = urlencode({"project": project, "cursor": cursor, "wait": int(follow)})
+        query = urlencode({"project": project, "cursor": cursor, "wait": int(follow and not is_first)})
         try:
             part = client.request("GET", f"/1.0/instances/{quote(instance, safe='')}/console/output?{query}")
         except ApiError as error:
@@ -53,6 +56,10 @@ def _read_from(client: Client, project: str, instance: str, cursor: str, *, foll
                 raise
             time.sleep(_RETRY_INTERVAL)  # A daemon is restarting.
             continue
+        if is_first and (earlier := part["earlier"]):
+            note = f"The output of {instance} before {format_time(earlier['until'])} stayed on {earlier['location']}"
+            click.echo(escape_unprintable(f"{note}, where it ran until then."), err=True)
+        is_first = False
         if not part["output"] and not follow:
             return
         text = part["output"].replace("\r", "")

@@ -147,6 +147,9 @@ def complete(tx: Tx, id: str, name: str, operation: str, host: instance_db.Host,
     backup_db.instances.delete_all_records(tx, id)
     tx.put(INSTANCES, id, moved)
     status = tx.get(STATUS, id) or Status()
+    if host.member != record.member and status.last_used_at:
+        source = member_db.name_of(tx.peek, record.member)
+        status = msgspec.structs.replace(status, logs_left_on=source, logs_left_at=time.time())
     tx.put(STATUS, id, msgspec.structs.replace(status, volatile=kept, state=status.state if live else STOPPED))
 
 

@@ -127,6 +127,9 @@ class Status(Record, frozen=True):
         last_stage: ID of the stage that a refresh, rebuild or restore has last made the instance's files, or "".
         needs: The `VmFeatures` that a member needs to take over the running or saved state of a virtual machine.
         refreshed_from: The `volatile.uuid` of the source of the last `lxc copy --refresh`, or "".
+        logs_left_on: Name of the member that the instance has last left by a move or a failover, which does not take
+            the logs along. It is "" if the instance has not run before such a change.
+        logs_left_at: Unix timestamp of that change.
     """
 
     state: str = STOPPED
@@ -140,6 +143,8 @@ class Status(Record, frozen=True):
     last_stage: str = ""
     needs: tuple[str, ...] = ()
     refreshed_from: str = ""
+    logs_left_on: str = ""
+    logs_left_at: float = 0.0
 
 
 class Snapshot(Record, frozen=True):

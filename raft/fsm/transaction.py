@@ -11,7 +11,7 @@ TRANSACTION_LIMIT = 512 * 1024
 
 # Lowest schema version of a database that this daemon opens. Until release 0.1.0, raise it whenever a stored format
 # changes, whether in the database or elsewhere in the state directory.
-OLDEST_SCHEMA_VERSION = 12
+OLDEST_SCHEMA_VERSION = 13
 
 # Highest schema version that this daemon supports. Transactions, entries and snapshots record the version they require
 # (raft/DESIGN.md, "Versions").

@@ -69,8 +69,10 @@ def test_snapshot_move_and_backup(cluster: Cluster, cluster_registry: Registry, 
     api.lxc("restore", "mover", "clean")
     wait_for_output(api, "mover", "33 run 2.")
     run_in(api, "mover", "test ! -e /later")
+    assert api.command("logs", "mover").stderr == b""
     api.lxc("move", "mover", "--target=m2")
     wait_for_output(api, "mover", "33 run 3.")
+    assert b"stayed on m1, where it ran until then" in api.command("logs", "mover").stderr
     assert addresses(api, "mover") == before
 
     api.lxc("config", "device", "remove", "mover", "data")
@@ -132,19 +134,39 @@ def test_restricted_project(cluster: Cluster, cluster_registry: Registry) -> Non
 
 
 def test_ui_follows_the_log_and_shows_the_exit_status(cluster: Cluster, cluster_registry: Registry) -> None:
-    keys = script("echo earlier-line; until [ -e /go ]; do sleep 0.2; done; echo later-line; exec sleep 10000")
+    keys = script(
+        "echo earliest-line; seq 3000; echo earlier-line; until [ -e /go ]; do sleep 0.2; done; seq 100; "
+        "echo later-line; until [ -e /again ]; do sleep 0.2; done; seq 100; echo last-line; exec sleep 10000"
+    )
     launch(cluster[2], cluster_registry, "shown", config=keys)
     with chromium(cluster) as browser:
         ui = Ui(browser, cluster[1])
         ui.log_in(cluster[1].command("ui").stdout.decode().split()[0].removeprefix(ui.origin))
         ui.go("/instances/shown/logs")
-        ui.button("Follow").click()
-        ui.see("earlier-line")
+        log = ui.page.get_by_role("log")
+        expect(log.get_by_text("earlier-line")).to_be_in_viewport()
         run_in(cluster[1], "shown", "touch /go")
-        ui.see("later-line")
+        expect(log.get_by_text("later-line")).to_be_in_viewport()
+
+        log.hover()
+        ui.page.mouse.wheel(0, -2000)
+        expect(ui.button("Follow")).to_be_visible()
+        run_in(cluster[1], "shown", "touch /again")
+        ui.see("101 new lines")
+        expect(log.get_by_text("later-line")).not_to_be_in_viewport()
+        ui.button("Follow").click()
+        expect(log.get_by_text("last-line")).to_be_in_viewport()
+        ui.fill({"Search the log": "EARLIEST"})
+        expect(log).to_have_text("earliest-line")
+        assert ui.accessibility_violations() == []
+        assert len([request for request in ui.requests if "/output" in request and "cursor=" not in request]) == 1
+
         change_state(cluster[1], "shown", "stop")
         ui.follow("Overview")
         expect(ui.page.locator("dt:text-is('Last exit status') + dd")).to_have_text("143")
+        cluster[1].lxc("move", "shown", f"--target={cluster[3].name}")
+        ui.follow("Logs")
+        ui.see("stayed on m2, where it ran until then")
 
 
 @pytest.mark.own_cluster
@@ -160,5 +182,6 @@ def test_failover(cluster: Cluster, cluster_registry: Registry) -> None:
     failover.power_off(cluster[3])
     failover.wait_running(api, "survivor", not_on=cluster[3])
     wait_for_output(api, "survivor", "33 run 2.")
+    assert b"stayed on m3" in api.command("logs", "survivor").stderr
     assert addresses(api, "survivor") == before
     wait_for_name(api, "survivor", "my_app", set(before))

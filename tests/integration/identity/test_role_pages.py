@@ -17,7 +17,7 @@ SEEMS_OFFLINE = r"status of 503.*/(state|usage-history)"
 """On an overloaded host, a member may seem offline."""
 OF_PROJECT = ["Home", "Instances", "Storage", "Networks", "Backups"]
 OF_INSTANCE = ["Home", "Instances", "Operations", "Projects"]
-READING = {"Reload", "Follow", "Reconnect", "Go", "Upload"}
+READING = {"Reload", "Pause", "Reconnect", "Go", "Upload"}
 
 
 @pytest.fixture(scope="module")

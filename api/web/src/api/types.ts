@@ -41,6 +41,7 @@ export type Network = Schemas["Network"];
 export type NotificationChannel = Schemas["NotificationChannel"];
 export type OfferedImage = Schemas["OfferedImage"];
 export type OffsiteBackup = Schemas["OffsiteBackup"];
+export type Output = Schemas["Output"];
 export type Permission = Schemas["Permission"];
 export type Pool = Schemas["Pool"];
 export type PoolResources = Schemas["Resources"];

@@ -81,4 +81,4 @@ export const volumes = {
 // These take the URL of their instance or volume.
 export const snapshots = (parent: string) => collection(`${parent}/snapshots`);
 export const backups = (parent: string) => collection(`${parent}/backups`, "export");
-export const logs = (parent: string) => ({ ...collection(`${parent}/logs`), console: `${parent}/console` });
+export const logs = (parent: string) => ({ ...collection(`${parent}/logs`), output: `${parent}/console/output` });

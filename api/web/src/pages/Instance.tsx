@@ -1,12 +1,13 @@
-import { useQuery } from "@tanstack/react-query";
-import { Suspense, lazy, useState } from "react";
+import { ScrollText } from "lucide-react";
+import { Suspense, lazy } from "react";
 import { Link, Route, Routes, useNavigate } from "react-router-dom";
-import { call, download, path, send } from "../api/client";
+import { call, download, path } from "../api/client";
 import { useApi, useReadings } from "../api/live";
 import type { Instance as InstanceType, InstanceState } from "../api/types";
 import * as urls from "../api/urls";
 import { Editor } from "../components/Editor";
 import { Endpoints } from "../components/Endpoints";
+import { LogFile, LogView } from "../components/LogView";
 import { PowerActions } from "../components/PowerActions";
 import { Table } from "../components/Table";
 import { LIVE_SECONDS, UsageCharts } from "../components/UsageCharts";
@@ -31,6 +32,7 @@ const Terminal = lazy(() => import("../components/Terminal"));
 const Screen = lazy(() => import("../components/Screen"));
 const FIELDS = ["architecture", "description", "ephemeral", "profiles", "config", "devices"];
 const SAMPLE_SECONDS = 2;
+const OUTPUT = "Output";
 
 interface Props {
   instance: InstanceType;
@@ -181,47 +183,23 @@ function Overview({ instance }: Pick<Props, "instance">) {
   );
 }
 
-const CONSOLE = "console output";
-const MAX_LOG_LENGTH = 500_000;
-
 function Logs({ instance, url }: Props) {
   const { api, onInstance } = useScope();
-  const files = (
-    useApi<string[]>(onInstance("can_exec", instance.name) ? api(urls.logs(url).all) : null).data ?? []
-  ).map((file) => decodeURIComponent(file.split("?")[0].split("/").at(-1)!));
+  const listed = useApi<string[]>(onInstance("can_exec", instance.name) ? api(urls.logs(url).all) : null).data ?? [];
+  const files = listed.map((file) => decodeURIComponent(file.split("?")[0].split("/").at(-1)!));
   const [chosen, choose] = useParameter("file");
-  const options = onInstance("can_access_console", instance.name) ? [CONSOLE, ...files] : files;
+  const options = onInstance("can_access_console", instance.name) ? [OUTPUT, ...files] : files;
   const file = chosen || options[0];
-  const source = file && api(file === CONSOLE ? urls.logs(url).console : urls.logs(url).one(file));
-  const [follows, setFollows] = useState(false);
-  // Output causes no events. A waiting request would occupy one of the browser's six connections.
-  const log = useQuery({
-    queryKey: [source, "text"],
-    enabled: !!file,
-    queryFn: async () => (await send("GET", source)).text(),
-    refetchInterval: follows && 1000 * SAMPLE_SECONDS,
-  });
-  if (!file) return <Empty title="No logs" />;
-  return (
-    <div className="stack">
-      <div className="key narrow">
-        <Select label="Log" options={options} value={file} onChange={(event) => choose(event.target.value)} />
-        <button onClick={() => void log.refetch()}>Reload</button>
-        <button onClick={() => setFollows(!follows)}>{follows ? "Stop following" : "Follow"}</button>
-      </div>
-      <Load from={{ data: log.data, error: log.error, reload: log.refetch }}>
-        {(text) =>
-          text.trim() ? (
-            <pre className="log card" tabIndex={0} ref={(pre) => void (follows && pre?.scrollTo(0, pre.scrollHeight))}>
-              {text.slice(-MAX_LOG_LENGTH).replace(/\x1b\[[0-9;?]*[A-Za-z]|\r/g, "")}
-            </pre>
-          ) : (
-            <Empty title="This log is empty" />
-          )
-        }
-      </Load>
-    </div>
+  if (!file) return <Empty title="No logs" icon={ScrollText} />;
+  const choice = options.length > 1 && (
+    <select aria-label="Log" value={file} onChange={(event) => choose(event.target.value)}>
+      {options.map((option) => (
+        <option key={option}>{option}</option>
+      ))}
+    </select>
   );
+  if (file === OUTPUT) return <LogView instances={[instance]} tools={choice} />;
+  return <LogFile key={file} url={api(urls.logs(url).one(file))} tools={choice} />;
 }
 
 function Devices({ instance, url }: Props) {
