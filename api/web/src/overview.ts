@@ -3,10 +3,11 @@
 import type { BackupSubject, Instance } from "./api/types";
 import * as format from "./format";
 import { isTrue } from "./rights";
+import { toneOf } from "./states";
 
 export const idOf = ({ project, name }: { project: string; name: string }) => `${project}/${name}`;
-export const wantsFailover = (one: Pick<Instance, "expanded_config">) =>
-  isTrue(one.expanded_config["cluster.failover"]);
+export const wantsFailover = (instance: Pick<Instance, "expanded_config">) =>
+  isTrue(instance.expanded_config["cluster.failover"]);
 
 /** Return whether an instance may have a health check, of its own or from its OCI image. */
 export function mayHaveCheck({ expanded_config: config }: Pick<Instance, "expanded_config">): boolean {
@@ -24,15 +25,27 @@ export interface BackupSummary {
   text: string;
 }
 
-/** Sum up the backups of one instance on all targets. `now` is in milliseconds. */
-export function backupOf(
-  subjects: Pick<BackupSubject, "status" | "target" | "last_backup_at">[],
-  now: number,
-): BackupSummary {
-  const states: string[] = subjects.filter((one) => one.target).map((one) => one.status);
-  const status = BACKUP_STATES.find((one) => states.includes(one)) ?? "";
-  const times = subjects.flatMap((one) => (one.last_backup_at ? [Date.parse(one.last_backup_at)] : []));
-  if (!times.length) return { status, text: "Never" };
-  const age = (now - Math.max(...times)) / 1000;
-  return { status, age, text: `${format.duration(age)} ago` };
+type Subject = Pick<BackupSubject, "status" | "target" | "last_backup_at">;
+
+/**
+ * Sum up the backups of some instances. They are as old as those of the instance that was backed up longest ago.
+ *
+ * @param instances For each instance, its backups on all targets.
+ * @param now The present time in milliseconds.
+ */
+export function backupOf(instances: Subject[][], now: number): BackupSummary {
+  const states: string[] = instances.flat().flatMap((subject) => (subject.target ? [subject.status] : []));
+  const status = BACKUP_STATES.find((state) => states.includes(state)) ?? "";
+  const included = instances.filter((subjects) => subjects.some((subject) => subject.status !== "Excluded"));
+  const newest = (subjects: Subject[]) =>
+    Math.max(0, ...subjects.map((own) => Date.parse(own.last_backup_at ?? "") || 0));
+  const time = Math.min(...(included.length ? included : instances).map(newest));
+  if (!time) return { status, text: "Never" };
+  const age = (now - time) / 1000;
+  return { status, age, text: format.ago(age) };
+}
+
+/** Return the failover status of a stack from those of its instances. "" means that failover is off. */
+export function worstFailover(states: string[]): string {
+  return states.find((state) => toneOf(state) === "bad") ?? states.find((state) => state !== "Protected") ?? states[0];
 }

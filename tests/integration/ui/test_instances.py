@@ -169,7 +169,7 @@ def test_protected_stack_gets_a_fixed_address_that_the_lists_show(ui: Ui, api: D
     ui.go("/home")
     ui.confirm("Protect shop-web")
     expect(ui.button("Protect shop-web")).to_have_count(0)
-    ui.follow("shop-web")
+    ui.go("/instances/shop-web")
     fact(ui, "Last backup to far", "OK")
     ui.confirm("Add fixed address", {"Fixed address": address})
     fact(ui, "Reached at", endpoint)

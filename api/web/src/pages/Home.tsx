@@ -1,5 +1,6 @@
-/** The start page: what is wrong, what is left to set up, and the instances of all projects by member. */
+/** The start page: what is wrong, the members with their load, the services of all projects, and what is left to set up. */
 
+import { Box, Plus } from "lucide-react";
 import { Link } from "react-router-dom";
 import { path, query } from "../api/client";
 import { useApi, useApis, useLive } from "../api/live";
@@ -14,13 +15,15 @@ import type {
 } from "../api/types";
 import * as urls from "../api/urls";
 import { Endpoints } from "../components/Endpoints";
+import { MemberCard } from "../components/MemberCard";
 import { type Column, Table } from "../components/Table";
 import { Badge, Empty, Load, Notice, Page, Section } from "../components/basics";
 import { InProject, useScope } from "../context";
 import { keyOf, summaryOf } from "../findings";
 import * as format from "../format";
 import { isActive, statusOf } from "../instances";
-import { backupOf, idOf, mayHaveCheck, wantsFailover } from "../overview";
+import { backupOf, idOf, mayHaveCheck, wantsFailover, worstFailover } from "../overview";
+import { servicesOf, stackKeyOf, stackLink, stackState } from "../stacks";
 import { Checklist } from "./Checklist";
 import { Problem } from "./Problem";
 import { CHECK_SECONDS } from "./Risks";
@@ -29,24 +32,36 @@ import "./home.css";
 
 const MAX_PROBLEMS = 5;
 /** Seconds between readings of health, replicas and backups, which change without an event. */
-const SAMPLE_SECONDS = 30;
+const SAMPLE_SECONDS = 10;
+const MAX_ENDPOINTS = 2;
 const ALL = { "all-projects": "true" };
 
 export function Home() {
   const { isAdmin, link, may, onServer } = useScope();
   const loaded = useApi<Instance[]>(query(urls.instances.expanded, ALL));
+  const offline = useLive((live) => live.health?.offline);
+  // The event stream knows of a failure before a new list arrives.
+  const instances = loaded.data?.map((instance) =>
+    offline?.includes(instance.location) ? { ...instance, status: "Error" } : instance,
+  );
   const launch = may("create", "instances") && (
     <Link className="button primary" to={link("/launch")}>
-      Launch instance
+      <Plus /> Launch instance
     </Link>
   );
+  const checklist = isAdmin && instances && <Checklist instances={instances} />;
+  const isEmpty = instances?.length === 0;
   return (
     <Page title="Home" actions={launch}>
-      {onServer("can_view_warnings") && <Problems />}
-      {isAdmin && loaded.data && <Checklist instances={loaded.data} />}
-      <Section title="Instances">
-        <Load from={loaded}>{(instances) => <AllInstances instances={instances} />}</Load>
-      </Section>
+      <div className="home">
+        {onServer("can_view_warnings") && <Problems />}
+        {isEmpty && checklist}
+        {onServer("can_view_resources") && <Members instances={instances} />}
+        <Section title="Services">
+          <Load from={{ ...loaded, data: instances }}>{(all) => <Services instances={all} />}</Load>
+        </Section>
+        {!isEmpty && checklist}
+      </div>
     </Page>
   );
 }
@@ -76,6 +91,30 @@ function Problems() {
   );
 }
 
+function Members({ instances }: { instances?: Instance[] }) {
+  const { isClustered } = useScope();
+  const loaded = useApi<Member[]>(urls.members.expanded);
+  const summaryOf = ({ server_name }: Member) => {
+    const own = instances?.filter((instance) => !isClustered || instance.location === server_name);
+    if (!own?.length) return own && "No instances";
+    if (own.some((instance) => instance.status === "Error")) return format.count(own.length, "instance");
+    return `${own.filter(isActive).length} of ${format.count(own.length, "instance")} running`;
+  };
+  return (
+    <Section title={isClustered ? "Members" : "Server"}>
+      <Load from={loaded}>
+        {(members) => (
+          <div className="grid members">
+            {members.map((member) => (
+              <MemberCard key={member.server_name} member={member} subtitle={summaryOf(member)} />
+            ))}
+          </div>
+        )}
+      </Load>
+    </Section>
+  );
+}
+
 /** Return functions that give an instance's health and its failover status, each "" if it has none. */
 function useStates(instances: Instance[]) {
   const { isClustered, onServer } = useScope();
@@ -83,9 +122,9 @@ function useStates(instances: Instance[]) {
   const listed = useApi<FailoverStatus[]>(seesFailover ? urls.server.failover : null, SAMPLE_SECONDS);
   // Each of these requests asks all members, so only the projects that need one get one.
   const needed = instances.filter(
-    (one) => (isActive(one) && mayHaveCheck(one)) || (!seesFailover && wantsFailover(one)),
+    (instance) => (isActive(instance) && mayHaveCheck(instance)) || (!seesFailover && wantsFailover(instance)),
   );
-  const projects = [...new Set(needed.map((one) => one.project))];
+  const projects = [...new Set(needed.map((instance) => instance.project))];
   const results = useApis<{ name: string; state: InstanceState }[]>(
     projects.map((project) => query(urls.instances.states, { project })),
     Math.max(SAMPLE_SECONDS, instances.length / 10),
@@ -95,7 +134,7 @@ function useStates(instances: Instance[]) {
       error ? [] : data.map(({ name, state }) => [idOf({ project: projects[index], name }), state] as const),
     ),
   );
-  const failovers = new Map(listed.error ? [] : listed.data?.map((one) => [idOf(one), one]));
+  const failovers = new Map(listed.error ? [] : listed.data?.map((status) => [idOf(status), status]));
   return {
     healthOf: (row: Instance) => (isActive(row) && states.get(idOf(row))?.health?.status) || "",
     failoverOf: (row: Instance) =>
@@ -104,112 +143,110 @@ function useStates(instances: Instance[]) {
 }
 
 function useBackupColumn(): Column<Instance> {
-  const { data, error, at } = useApi<BackupStatus>(query(urls.offsiteBackups.status, ALL), SAMPLE_SECONDS);
+  // A backup that ends causes an event, so this only keeps the ages current.
+  const { data, error, at } = useApi<BackupStatus>(query(urls.offsiteBackups.status, ALL), 3 * SAMPLE_SECONDS);
   const subjects = new Map<string, BackupSubject[]>();
-  for (const one of error ? [] : (data?.subjects ?? [])) {
-    if (one.kind === "instance") subjects.set(idOf(one), [...(subjects.get(idOf(one)) ?? []), one]);
+  for (const subject of error ? [] : (data?.subjects ?? [])) {
+    if (subject.kind === "instance") subjects.set(idOf(subject), [...(subjects.get(idOf(subject)) ?? []), subject]);
   }
-  const summaries = new Map([...subjects].map(([id, own]) => [id, backupOf(own, 1000 * at)]));
-  return {
-    title: "Last backup",
-    text: (row) => summaries.get(idOf(row))?.status ?? "",
-    number: (row) => summaries.get(idOf(row))?.age ?? Number.MAX_VALUE,
-    render: (row) => {
-      const summary = summaries.get(idOf(row));
-      if (!summary) return <span className="muted">{data || error ? "Unknown" : "…"}</span>;
-      return (
-        <>
-          <span className={summary.age === undefined ? "muted" : "figure"}>{summary.text}</span>{" "}
-          {!["", "OK"].includes(summary.status) && <Badge>{summary.status}</Badge>}
-        </>
-      );
-    },
+  const summaryOf = (rows: Instance[]) => {
+    const known = rows.flatMap((row) => (subjects.has(idOf(row)) ? [subjects.get(idOf(row))!] : []));
+    return known.length ? backupOf(known, 1000 * at) : undefined;
   };
-}
-
-function AllInstances({ instances }: { instances: Instance[] }) {
-  const { isClustered, onInstance, onServer } = useScope();
-  const { healthOf, failoverOf } = useStates(instances);
-  const backupColumn = useBackupColumn();
-  const offline = useLive((live) => live.health?.offline);
-  const members = useApi<Member[]>(isClustered && onServer("can_view_resources") ? urls.members.expanded : null).data;
-  const hasProjects = instances.some((one) => one.project !== "default");
-  const heading = (name: string) => {
-    const member = members?.find((one) => one.server_name === name);
-    const status = offline?.includes(name) ? "Offline" : member?.status;
-    const own = instances.filter((one) => one.location === name);
+  const show = (rows: Instance[]) => {
+    const summary = summaryOf(rows);
+    if (!summary) return <span className="muted">{data || error ? "Unknown" : "…"}</span>;
     return (
       <div className="row">
-        {member ? <Link to={path`/cluster/${name}`}>{name}</Link> : name}
-        {status && <Badge>{status}</Badge>}
-        <small>{`${own.filter(isActive).length} of ${own.length} running`}</small>
+        <span className={summary.age === undefined ? "muted" : "figure"}>{summary.text}</span>
+        {!["", "OK"].includes(summary.status) && <Badge>{summary.status}</Badge>}
       </div>
     );
   };
-  const idle = members?.filter((member) => !instances.some((one) => one.location === member.server_name)) ?? [];
-  const nameWithStatus = (member: Member) => {
-    const status = offline?.includes(member.server_name) ? "Offline" : member.status;
-    return status === "Online" ? member.server_name : `${member.server_name} (${status.toLowerCase()})`;
+  return {
+    title: "Last backup",
+    text: (row) => summaryOf([row])?.status ?? "",
+    number: (row) => summaryOf([row])?.age ?? Number.MAX_VALUE,
+    render: (row) => show([row]),
+    summary: (rows) => show(servicesOf(rows)),
+    minor: true,
   };
-  const failoverColumn: Column<Instance> = {
-    title: "Failover",
-    text: failoverOf,
-    render: (row) => (failoverOf(row) ? <Badge>{failoverOf(row)}</Badge> : <span className="muted">Off</span>),
-  };
+}
+
+function Services({ instances }: { instances: Instance[] }) {
+  const { isClustered } = useScope();
+  const { healthOf, failoverOf } = useStates(instances);
+  const backupColumn = useBackupColumn();
+  const hasProjects = instances.some((instance) => instance.project !== "default");
+  // A search may show only a part of a stack, but the stack's row describes all of it.
+  const stackOf = (row: Instance) => instances.filter((instance) => stackKeyOf(instance) === stackKeyOf(row));
+  const details = (row: Instance, text: string) => (
+    <small className="subtitle">{[hasProjects && row.project, text].filter(Boolean).join(" · ")}</small>
+  );
+  const showFailover = (status: string) => (status ? <Badge>{status}</Badge> : <span className="muted">Off</span>);
+  const protect = (row: Instance) =>
+    !wantsFailover(row) && (
+      <InProject project={row.project}>
+        <Protect instance={row} />
+      </InProject>
+    );
+  const clusterColumns: Column<Instance>[] = [
+    { title: "Member", text: (row) => row.location, summary: ([row]) => row.location, minor: true },
+    {
+      title: "Failover",
+      text: failoverOf,
+      render: (row) => showFailover(failoverOf(row)),
+      summary: ([row]) => showFailover(worstFailover(servicesOf(stackOf(row)).map(failoverOf))),
+    },
+  ];
   return (
-    <div className="overview">
-      <Table
-        label="instances"
-        rows={instances}
-        id={idOf}
-        searchable
-        keywords={(row) => `${row.project} ${row.location} ${row.description}`}
-        group={isClustered ? { name: (row) => row.location, heading } : undefined}
-        empty={<Empty title="No instances yet" />}
-        columns={[
-          {
-            title: "Name",
-            // Sorting by this keeps the instances of a stack together.
-            text: (row) => (row.stack ? `${row.stack} ${row.name}` : row.name),
-            render: (row) => (
-              <>
-                <Link to={query(path`/instances/${row.name}`, { project: row.project })}>{row.name}</Link>
-                <small className="subtitle">
-                  {[hasProjects && row.project, row.stack && `Stack ${row.stack}`, row.description]
-                    .filter(Boolean)
-                    .join(" · ")}
-                </small>
-              </>
-            ),
-          },
-          {
-            title: "Health",
-            text: (row) => `${statusOf(row)} ${healthOf(row)}`,
-            render: (row) => (
-              <div className="row">
-                <Badge>{statusOf(row)}</Badge>
-                {healthOf(row) && <Badge>{healthOf(row)}</Badge>}
-              </div>
-            ),
-          },
-          { title: "Reached at", render: (row) => <Endpoints instance={row} limit={2} />, minor: true },
-          ...(isClustered ? [failoverColumn] : []),
-          backupColumn,
-        ]}
-        actions={(row) =>
-          !wantsFailover(row) &&
-          onInstance("can_edit", row.name, row.project) && (
-            <InProject project={row.project}>
-              <Protect instance={row} />
-            </InProject>
-          )
-        }
-      />
-      {instances.length > 0 && idle.length > 0 && (
-        <p className="muted">
-          {format.count(idle.length, "member")} without instances: {idle.map(nameWithStatus).join(", ")}
-        </p>
-      )}
-    </div>
+    <Table
+      label="services"
+      rows={instances}
+      id={idOf}
+      searchable
+      keywords={(row) => `${row.project} ${row.description}`}
+      nest={{ key: stackKeyOf, name: ([row]) => `stack ${row.stack}`, actions: (rows) => protect(servicesOf(rows)[0]) }}
+      empty={<Empty title="No services yet" icon={Box} />}
+      actions={(row) => !row.stack && protect(row)}
+      columns={[
+        {
+          title: "Name",
+          text: (row) => (row.stack ? `${row.stack} ${row.name}` : row.name),
+          render: (row) => (
+            <>
+              <Link to={query(path`/instances/${row.name}`, { project: row.project })}>{row.name}</Link>
+              {details(row, row.description)}
+            </>
+          ),
+          summary: ([row]) => (
+            <>
+              <Link to={stackLink(row)}>{row.stack}</Link>
+              {details(row, `Stack of ${format.count(servicesOf(stackOf(row)).length, "instance")}`)}
+            </>
+          ),
+        },
+        {
+          title: "Health",
+          text: (row) => `${statusOf(row)} ${healthOf(row)}`,
+          render: (row) => <Badge>{(statusOf(row) === "Running" && healthOf(row)) || statusOf(row)}</Badge>,
+          summary: ([row]) => <Badge>{stackState(stackOf(row), healthOf).status}</Badge>,
+        },
+        {
+          title: "Reached at",
+          render: (row) => <Endpoints instance={row} limit={MAX_ENDPOINTS} brief />,
+          summary: ([row]) => (
+            <Endpoints
+              instance={{ endpoints: stackOf(row).flatMap((instance) => instance.endpoints ?? []) }}
+              limit={MAX_ENDPOINTS}
+              brief
+            />
+          ),
+          minor: true,
+        },
+        ...(isClustered ? clusterColumns : []),
+        backupColumn,
+      ]}
+    />
   );
 }
