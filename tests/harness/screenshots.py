@@ -73,7 +73,7 @@ def _take_for_manual(ui: Ui, tutorial: Tutorial, alpha: Daemon) -> None:
         tutorial.run(server, f"ip route add default via {NETWORK}.{len(SERVERS) + 1}")
     tutorial.follow("Protect it", "Move it")
     ui.go("/instances/web")
-    ui.see("A forward of overlay0")
+    ui.see("Survives a failover")
     ui.see(" old, on ")
     _save_for_manual(ui, "instance", 800)
 

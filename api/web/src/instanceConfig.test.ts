@@ -13,10 +13,10 @@ test.each([
 });
 
 test.each([
-  ["own", "Set on this instance"],
+  ["own", ""],
   ["both", "From profile second"],
   ["hidden", "From a profile"],
-  ["unset", "Default"],
+  ["unset", ""],
 ])("the origin of the key %s", (key, origin) => {
   const expanded_config = { own: "1", both: "1", hidden: "1" };
   const instance = { config: { own: "1" }, expanded_config, profiles: ["first", "second"] } as unknown as Instance;

@@ -19,14 +19,18 @@ export const deviceTypes = (configs: Metadata["configs"]): string[] =>
 export const permits = (project: Config | undefined, feature: string) =>
   !isTrue(project?.restricted) || project?.[`restricted.${feature}`] === "allow";
 
-/** Say where an instance's key or device is set. `profiles` are those that the user may read. */
+/** Say which profile an instance's key or device comes from, or return "". `profiles` are those that the user may read. */
 export function originOf(instance: Instance, profiles: Profile[], part: "config" | "devices", name: string): string {
-  if (Object.hasOwn(instance[part], name)) return "Set on this instance";
-  if (!Object.hasOwn(instance[`expanded_${part}`], name)) return "Default";
-  const has = (profile: string) => profiles.some((one) => one.name === profile && Object.hasOwn(one[part], name));
+  if (Object.hasOwn(instance[part], name) || !Object.hasOwn(instance[`expanded_${part}`], name)) return "";
+  const has = (wanted: string) =>
+    profiles.some((profile) => profile.name === wanted && Object.hasOwn(profile[part], name));
   const profile = instance.profiles.findLast(has);
   return profile ? `From profile ${profile}` : "From a profile";
 }
+
+/** Return the keys that the profiles with these names set together. */
+export const inheritedConfig = (profiles: Profile[], names: string[]): Config =>
+  Object.assign({}, ...names.map((name) => profiles.find((profile) => profile.name === name)?.config));
 
 export const UNITS = ["MiB", "GiB", "TiB"];
 
@@ -226,12 +230,22 @@ export const networkOf = (nic: Config): string | undefined => nic.network ?? nic
 export const withoutEmpty = (config: Config): Config =>
   Object.fromEntries(Object.entries(config).filter(([, value]) => value));
 
+/** In a form, this precedes the name of a bridge that the host manages, to tell it from a network's name. */
+export const HOST_BRIDGE = "bridge:";
+
+/** Return whether a NIC is connected to `network`, which is the name of a network or a `HOST_BRIDGE`. */
+export const isConnected = (nic: Config, network: string) =>
+  network === networkOf(nic) || (nic.nictype === "bridged" && network === HOST_BRIDGE + nic.parent);
+
 /** Return a NIC on `network`, or on its own if that is "", with the static IPv4 `address`, or without one. */
 export function changedNic(nic: Config, network: string, address: string): Config {
-  if (!network || network === networkOf(nic)) return withoutEmpty({ ...nic, "ipv4.address": address });
+  if (!network || isConnected(nic, network)) return withoutEmpty({ ...nic, "ipv4.address": address });
   // Addresses and the like belong to the other network, but filters and limits must not be lost unnoticed.
   const kept = Object.entries(nic).filter(([key]) => /^(name$|security\.|limits\.)/.test(key));
-  return withoutEmpty({ ...Object.fromEntries(kept), type: "nic", network, "ipv4.address": address });
+  const link: Config = network.startsWith(HOST_BRIDGE)
+    ? { nictype: "bridged", parent: network.slice(HOST_BRIDGE.length) }
+    : { network };
+  return withoutEmpty({ ...Object.fromEntries(kept), type: "nic", ...link, "ipv4.address": address });
 }
 
 /** Return the devices with which a copy does not use the volumes, ports and static addresses of its original. */

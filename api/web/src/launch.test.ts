@@ -15,6 +15,13 @@ test("an override has the name and the protections of the profile's device", () 
   expect(overrides({}, "fast", "", "")).toEqual({ root: { type: "disk", path: "/", pool: "fast" } });
 });
 
+test("a bridge of the host becomes the parent of the NIC", () => {
+  expect(overrides({ lan }, "", "", "bridge:br0")).toEqual({});
+  expect(overrides({ eth0: { type: "nic", name: "eth0", network: "lxdbr0" } }, "", "", "bridge:br1")).toEqual({
+    eth0: { type: "nic", name: "eth0", nictype: "bridged", parent: "br1" },
+  });
+});
+
 test("a private key is not sent", () => {
   expect(() => sshKeys("root", "BEGIN OPENSSH PRIVATE KEY")).toThrow(".pub");
 });

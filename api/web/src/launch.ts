@@ -3,6 +3,7 @@
 import type { Config, Devices, Volume } from "./api/types";
 import { FAILOVER, LOCK, SCHEDULE } from "./protection";
 import * as settings from "./instanceConfig";
+import { supervisionKeys, supervisionOf } from "./supervision";
 
 export type Source =
   | { kind: "image"; fingerprint: string; label: string }
@@ -32,6 +33,7 @@ export const BLANK = {
   sshUser: "",
   userData: "",
   command: "",
+  supervision: supervisionOf({}),
   protect: false,
   backups: false,
   lock: false,
@@ -85,13 +87,13 @@ export function overrides(inherited: Devices, pool: string, size: string, networ
   } = settings.mainDevices(inherited);
   const devices: Devices = {};
   if (pool || size) devices[rootName] = { ...root, ...(pool && { pool }), ...(size && { size }) };
-  if (address || (network && network !== settings.networkOf(nic)))
+  if (address || (network && !settings.isConnected(nic, network)))
     devices[nicName] = settings.changedNic(nic, network, address);
   return devices;
 }
 
 /** Return the keys of the fields that the form shows for this source. The others may have been filled in before. */
-function configOf(draft: Draft, source: Source, workload: settings.Workload): Config {
+function configOf(draft: Draft, source: Source, workload: settings.Workload, inherited: Config): Config {
   const hasCloudInit = workload !== "application" && source.kind !== "iso";
   return settings.withoutEmpty({
     "limits.cpu": draft.cpus.trim(),
@@ -101,13 +103,25 @@ function configOf(draft: Draft, source: Source, workload: settings.Workload): Co
     ...(workload !== "vm" && settings.variableKeys(draft.variables, workload)),
     ...(hasCloudInit && sshKeys(draft.sshUser.trim() || "root", draft.sshKeys)),
     ...(hasCloudInit && { "cloud-init.user-data": draft.userData }),
+    ...supervisionKeys(draft.supervision, inherited),
     // Only with this key may it attach the volume of a protected instance.
     [FAILOVER]: draft.protect ? "true" : "",
   });
 }
 
-/** Return the plan for a form, or throw an error that says what to correct. `inherited` are the profiles' devices. */
-export function planOf(draft: Draft, source: Source, site: settings.Site, inherited: Devices): Plan {
+/**
+ * Return the plan for a form, or throw an error that says what to correct.
+ *
+ * @param inherited The devices of the chosen profiles.
+ * @param inheritedKeys Their configuration.
+ */
+export function planOf(
+  draft: Draft,
+  source: Source,
+  site: settings.Site,
+  inherited: Devices,
+  inheritedKeys: Config = {},
+): Plan {
   const { name, target, pool, profiles, start } = draft;
   const isVm = site.workload === "vm";
   const [rootName] = settings.mainDevices(inherited).root;
@@ -138,7 +152,7 @@ export function planOf(draft: Draft, source: Source, site: settings.Site, inheri
   return {
     ...plan,
     size: draft.size,
-    config: configOf(draft, source, site.workload),
+    config: configOf(draft, source, site.workload, inheritedKeys),
     devices: { ...own, ...Object.fromEntries(added.filter((entry) => !isNew(entry))) },
     volumes,
     later: Object.fromEntries(added.filter(isNew)),

@@ -147,7 +147,7 @@ def test_web_ui_shows_health_and_updates(api: Daemon, cluster: Cluster, cluster_
         ui.log_in(api.command("ui").stdout.decode().split()[0].removeprefix(ui.origin))
         ui.go("/instances/shown")
         ui.see("HTTP status 404")
-        ui.confirm("Update")
+        ui.confirm("Update", menu="More actions")
         expect(ui.page.get_by_text("Healthy", exact=True)).to_be_visible()
         assert ui.accessibility_violations() == []
         assert ui.take_errors(r"status of 50\d.*/state") == []  # It may be read while it stops.

@@ -117,10 +117,16 @@ def test_no_page_offers_or_requests_what_is_forbidden(
         member.post("/1.0/auth/grants", role | {"identity": "tls/alice"})
     ui.log_in(alice.call(member, "POST", "/1.0/logins", {})["path"])
     expect_menu(ui, menu)
-    controls = ui.page.locator("main :is(button, a.button):not(th *)")
+    controls = ui.page.locator("main :is(button, a.button):not(th *, [aria-haspopup=menu])")
     for path in page_paths(member, "web", "data"):
         ui.go(path)
         offered = set(controls.evaluate_all("(all) => all.map((one) => one.ariaLabel ?? one.innerText)"))
+        for opener in ui.page.locator("main [aria-haspopup=menu]").all():
+            opener.click()
+            expect(ui.page.get_by_role("menu")).to_be_visible()
+            offered |= set(ui.page.get_by_role("menuitem").all_inner_texts())
+            ui.page.keyboard.press("Escape")
+            expect(ui.page.get_by_role("menu")).to_have_count(0)
         if path.endswith("/files") and "Upload" in buttons:
             offered = {name for name in offered if not name.startswith("Download ")}
         assert offered - {"Explain access", "Check now"} <= buttons, path

@@ -125,7 +125,7 @@ def test_crash_loop_is_shown_and_stopped(ui: Ui, cluster: Cluster, cluster_finge
 def test_rename_instance(ui: Ui, cluster: Cluster) -> None:
     create(cluster[1], "default", "old", target="m2")
     ui.go("/instances/old")
-    ui.confirm("Rename", {"New name": "new"})
+    ui.confirm("Rename", {"New name": "new"}, menu="More actions")
     expect(ui.page.get_by_role("heading", name="new")).to_be_visible()
     assert cluster[1].get("/1.0/instances") == ["/1.0/instances/new"]
     assert ui.take_errors(DELETED) == []
@@ -498,7 +498,7 @@ def test_deleted_instance_is_restored_from_the_trash(ui: Ui, cluster: Cluster) -
     try:
         create(api, "default", "lost", target="m2", config={"user.a": "1", "user.b": "2"})
         ui.go("/instances/lost")
-        ui.button("Delete").click()
+        ui.choose("Delete")
         ui.see("This can be undone from the trash for up to 7d")
         ui.page.get_by_role("dialog").get_by_role("button").last.click()
         within(30, "the instance is deleted", lambda: api.get("/1.0/trash"))

@@ -155,7 +155,7 @@ def test_launch_form_searches_and_configures(ui: Ui, member: Daemon, site: Https
     assert ui.accessibility_violations() == []
     ui.button("Launch").click()
     ui.see("10.93.0.")
-    ui.button("Delete").click()
+    ui.choose("Delete")
     ui.page.get_by_role("dialog").get_by_role("button").last.click()
     ui.see("It is locked against deletion")
     instance = member.get("/1.0/instances/web")
@@ -262,7 +262,7 @@ def test_finished_operation_leaves_the_page_alone(ui: Ui, member: Daemon) -> Non
     ui.page.route("**/wait*", lambda route: held.append(route))
     create(member, "default", "doomed")
     ui.go("/instances/doomed")
-    ui.button("Delete").click()
+    ui.choose("Delete")
     with ui.page.expect_request("**/wait*"):
         ui.page.get_by_role("dialog").get_by_role("button").last.click()
     ui.go("/settings")

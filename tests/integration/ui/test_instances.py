@@ -1,8 +1,11 @@
 """Creating, protecting and changing instances in Chromium, without a key name or YAML."""
 
+import os
+import signal
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from playwright.sync_api import Browser, expect
@@ -146,14 +149,16 @@ def test_application_gets_a_volume_a_port_and_a_fixed_address(
     fact(ui, "Failover", "Protected")
     fact(ui, "Fixed address", address)
     within(30, "the address answers", lambda: fetch(neighbor.host, f"{address}:8080") == "shell")
-    expect(ui.button("Protect app").or_(ui.button("Add fixed address"))).to_have_count(0)
-    ui.button("Unprotect app").click()
+    expect(ui.button("Protect app")).to_have_count(0)
+    ui.button("Edit protection").click()
+    expect(ui.page.get_by_role("menuitem")).to_have_text(["Backup schedule and deletion lock", "Unprotect"])
+    ui.page.get_by_role("menuitem", name="Unprotect").click()
     ui.field(f"Also delete the fixed address {address}").check()
     assert ui.accessibility_violations() == []
     ui.page.get_by_role("dialog").get_by_role("button").last.click()
     ui.see("Switched off the failover")
     assert api.get("/1.0/networks/apps/forwards") == []
-    ui.confirm("Edit variables", {"Variable": "B"})
+    ui.confirm("Variables", {"Variable": "B"}, menu="Edit settings")
     assert {"environment.A", "environment.B"} & api.get("/1.0/instances/app")["config"].keys() == {"environment.B"}
 
 
@@ -171,14 +176,66 @@ def test_protected_stack_gets_a_fixed_address_that_the_lists_show(ui: Ui, api: D
     expect(ui.button("Protect shop-web")).to_have_count(0)
     ui.go("/instances/shop-web")
     fact(ui, "Last backup to far", "OK")
-    ui.confirm("Add fixed address", {"Fixed address": address})
+    ui.confirm("Add fixed address", {"Fixed address": address}, menu="Edit protection")
     fact(ui, "Reached at", endpoint)
-    ui.see(f"Published on a fixed address: {endpoint}")
+    expect(ui.link(endpoint)).to_have_attribute("href", f"http://{address}:8080")
+    expect(ui.link("shop")).to_have_attribute("href", "/ui/stacks/shop")
 
     ui.go("/instances")
     rows = ui.page.get_by_role("table", name="instances").get_by_role("row")
     expect(rows).to_contain_text(["Reached at", "Stack shop", endpoint])
     api.delete("/1.0/instances/shop-web/protection?addresses=true")
+
+
+def test_launch_with_restarts_a_health_check_and_a_bridge_of_the_host(ui: Ui, api: Daemon) -> None:
+    def state() -> dict[str, Any]:
+        return dict(api.get("/1.0/instances/guest/state"))
+
+    host = host_of(api)
+    run(*host.enter, "ip", "link", "add", "br-lan", "up", "type", "bridge")
+    run(*host.enter, "ip", "address", "add", "198.51.100.1/24", "dev", "br-lan")
+    ui.load("/launch")
+    ui.fill({"Name": "guest", "Member": "m1", "Network": "bridge:br-lan", "Restart automatically": "true"})
+    ui.fill({"Health check": "command", "Check command": "test -e /ok", "Seconds between checks": "1"})
+    expect(ui.page.locator(".commands")).to_contain_text("nictype=bridged parent=br-lan")
+    assert ui.accessibility_violations() == []
+    launch(ui, "guest")
+    api.lxc("exec", "guest", "--", "ip", "address", "add", "198.51.100.2/24", "dev", "eth0")
+    api.lxc("exec", "guest", "--", "sh", "-c", "ip link set eth0 up; mkdir /lan; echo lan > /lan/index.html")
+    api.lxc("exec", "guest", "--", "httpd", "-p", "8000", "-h", "/lan")
+    within(30, "the host reaches it over the bridge", lambda: "lan" in fetch(host, "198.51.100.2:8000"))
+    fact(ui, "eth0", "On br-lan")
+
+    fact(ui, "Health check", "Command, every second")
+    api.lxc("exec", "guest", "--", "touch", "/ok")
+    fact(ui, "State", "Healthy")
+    api.lxc("exec", "guest", "--", "rm", "/ok")
+    fact(ui, "State", "Unhealthy")
+    assert ui.accessibility_violations() == []
+    ui.confirm("Restarts and health check", {"Health check": "http", "HTTP port and path": "8000/"}, "Edit settings")
+    fact(ui, "State", "Healthy")
+
+    fact(ui, "Restarts", "Whenever it stops by itself")
+    first = state()["pid"]
+    os.kill(first, signal.SIGKILL)
+    within(60, "it runs again", lambda: (now := state())["status"] == "Running" and now["pid"] != first)
+    ui.confirm("Restarts and health check", {"Restart automatically": "false"}, "Edit settings")
+    os.kill(state()["pid"], signal.SIGKILL)
+    expect(ui.page.locator(".page-header button")).to_have_text(["Start", ""])
+    fact(ui, "State", "Stopped")
+    assert ui.take_errors(r"status of 50\d.*/state") == []  # It may be read while it ends.
+
+
+def test_page_links_to_a_forwarded_port(ui: Ui, api: Daemon, neighbor: Neighbor) -> None:
+    address = f"{neighbor.host.address.rpartition('.')[0]}.202"
+    api.post("/1.0/networks", {"name": "services", "type": "overlay", "config": {"ipv4.address": "10.77.0.1/24"}})
+    nic = {"type": "nic", "network": "services", "ipv4.address": "10.77.0.5"}
+    create(api, "default", "web", devices={"eth0": nic})
+    port = {"protocol": "tcp", "listen_port": "8081", "target_address": "10.77.0.5", "target_port": "80"}
+    api.post("/1.0/networks/services/forwards", {"listen_address": address, "ports": [port]})
+    ui.go("/instances/web")
+    expect(ui.link(f"{address}:8081->80/tcp")).to_have_attribute("href", f"http://{address}:8081")
+    api.delete(f"/1.0/networks/services/forwards/{address}")
 
 
 def test_failed_launch_leaves_nothing_and_is_corrected(ui: Ui, api: Daemon) -> None:
@@ -198,14 +255,16 @@ def test_failed_launch_leaves_nothing_and_is_corrected(ui: Ui, api: Daemon) -> N
     expect(ui.page.get_by_role("alert")).to_contain_text("192.0.2.1")
     assert (api.get("/1.0/instances"), volumes(api), api.get("/1.0/trash")) == ([], {}, [])
     api.patch("/1.0", {"config": {"trash.retention": ""}})
-    ui.fill({"Host's address": "", "Disk size": "1", "Memory": "1"})
+    ui.fill({"Host's address": "", "Disk size": "1", "Memory": "1", "Restart automatically": "on-failure"})
+    ui.fill({"Health check": "command", "Check command": "sh -c 'test -d /data'"})
     commands = ui.page.locator(".commands").text_content() or ""
     launch(ui, "web")
 
     def outcome() -> object:
         instance = api.get("/1.0/instances/web")
         assert volumes(api) == {"web-data": instance["location"]}
-        return instance["status"], instance["devices"], instance["config"]["limits.memory"]
+        keys = [instance["config"][key] for key in ("limits.memory", "boot.autorestart", "healthcheck.command")]
+        return instance["status"], instance["devices"], keys
 
     clicked = outcome()
     ui.go("/instances")
@@ -274,35 +333,35 @@ def test_page_edits_copies_publishes_and_moves(ui: Ui, api: Daemon) -> None:
     fingerprint = api.get("/1.0/images/aliases/bb")["target"]
     create(api, "default", "web", fingerprint, "m2", profiles=["default", "small"], start=True)
     ui.go("/instances/web")
-    fact(ui, "Memory", "128 MiB From profile small")
-    ui.confirm("Edit resources", {"Memory": "0.25"})
-    fact(ui, "Memory", "256 MiB Set on this instance")
+    fact(ui, "Memory limit", "128 MiB From profile small")
+    ui.confirm("Resources", {"Memory": "0.25"}, menu="Edit settings")
+    expect(ui.page.locator("dt:text-is('Memory limit') + dd")).to_have_text("256 MiB")
     ui.confirm("Add volume", {"Path": "/data"})
-    ui.confirm("Resize web-data", {"Size": "2"})
+    ui.confirm("Resize", {"Size": "2"}, menu="Actions for web-data")
     assert api.get(f"{VOLUMES}/web-data?target=m2")["config"]["size"] == "2GiB"
     ui.confirm("Add port", {"Port inside": "80"})
-    ui.confirm("Edit port 80/tcp", {"Port on the host": "8081"})
-    ui.confirm("Edit eth0", {"Static IPv4 address": "10.95.0.50"})
+    ui.confirm("Edit", {"Port on the host": "8081"}, menu="Actions for port 80/tcp")
+    ui.confirm("Edit", {"Static IPv4 address": "10.95.0.50"}, menu="Actions for eth0")
     ui.see("10.95.0.50 (static)")
     assert ui.accessibility_violations() == []
 
-    ui.confirm("Publish", {"Alias": "golden"})
+    ui.confirm("Publish", {"Alias": "golden"}, menu="More actions")
     assert api.get(f"{url}/snapshots") == []
     api.delete(f"/1.0/images/{api.get('/1.0/images/aliases/golden')['target']}")
-    ui.confirm("Copy")
+    ui.confirm("Copy", menu="More actions")
     expect(ui.page.get_by_role("heading", name="web-copy")).to_be_visible()
     api.lxc("start", "web-copy")
     assert api.get(f"{VOLUMES}/web-data?target=m2")["used_by"] == [url]
     assert api.get("/1.0/instances/web-copy")["profiles"] == ["default", "small"]
 
     ui.go("/instances/web")
-    ui.confirm("Remove port 8081/tcp")
-    ui.confirm("Detach web-data")
+    ui.confirm("Remove", menu="Actions for port 8081/tcp")
+    ui.confirm("Detach", menu="Actions for web-data")
     assert api.get(url)["devices"].keys() == {"eth0"}
-    ui.confirm("Change pool", {"To pool": "plain"})
+    ui.confirm("Change pool", {"To pool": "plain"}, menu="Actions for the root disk")
     assert (api.get(url)["devices"]["root"]["pool"], api.get(url)["status"]) == ("plain", "Running")
     with temporary_project(api, "shop", {"features.profiles": "false"}):
-        ui.confirm("Change project", {"To project": "shop"})
+        ui.confirm("Change project", {"To project": "shop"}, menu="More actions")
         ui.page.wait_for_url("**/instances/web?project=shop")
         assert api.get(f"{url}?project=shop")["status"] == "Running"
         ui.go("/instances")
@@ -343,9 +402,9 @@ def test_instances_that_share_a_volume_are_protected_together(ui: Ui, api: Daemo
     fact(ui, "Failover", "Protected")
     assert (keys("cluster.failover"), keys("backups.schedule")) == (["true"] * 2, ["@daily"] * 2)
     fact(ui, "Last backup to far", "OK")
-    ui.confirm("Unprotect a")
+    ui.confirm("Unprotect", menu="Edit protection")
     fact(ui, "Failover", "Off")
-    ui.confirm("Edit backup schedule and deletion lock", {"Backups": "@weekly"})
+    ui.confirm("Backup schedule and deletion lock", {"Backups": "@weekly"}, menu="Edit protection")
     assert (keys("cluster.failover"), keys("backups.schedule")) == ([None] * 2, ["@weekly"] * 2)
 
     begin(ui, "System image", {"Name": "c"})

@@ -1,37 +1,42 @@
-import { ScrollText } from "lucide-react";
-import { Suspense, lazy } from "react";
-import { Link, Route, Routes, useNavigate } from "react-router-dom";
+import {
+  ArrowRightLeft,
+  Box,
+  Download,
+  Layers,
+  Monitor,
+  PowerOff,
+  ScrollText,
+  Server,
+  TextCursorInput,
+} from "lucide-react";
+import { type ReactNode, Suspense, lazy } from "react";
+import { Link, useNavigate } from "react-router-dom";
 import { call, download, path } from "../api/client";
-import { useApi, useReadings } from "../api/live";
-import type { Instance as InstanceType, InstanceState } from "../api/types";
+import { useApi } from "../api/live";
+import type { Instance as InstanceType } from "../api/types";
 import * as urls from "../api/urls";
 import { Editor } from "../components/Editor";
-import { Endpoints } from "../components/Endpoints";
 import { LogFile, LogView } from "../components/LogView";
 import { PowerActions } from "../components/PowerActions";
 import { Table } from "../components/Table";
-import { LIVE_SECONDS, UsageCharts } from "../components/UsageCharts";
 import { DialogAction } from "../components/actions";
-import { Badge, Check, Empty, Facts, Input, ListInput, Load, Page, Section, Select, Tabs } from "../components/basics";
+import { Badge, Check, Empty, Input, ListInput, Load, Page, Section, Select } from "../components/basics";
 import { useNames, useParameter, useScope, useTargets } from "../context";
-import * as format from "../format";
+import { workloadOf } from "../instanceConfig";
 import { isActive, isVm, statusOf, typeLabel } from "../instances";
-import { addressesOf } from "../usage";
-import { ReplicaAge, lastFailover } from "./Cluster";
-import { describeCopy } from "./DivergedData";
+import { mayOpen } from "../menu";
 import { HistoryList } from "./History";
 import { LatestProgress } from "./Operations";
 import { Snapshots } from "./Snapshots";
 import { BackupsOf } from "./backups";
 import { InstanceFiles } from "./files";
-import { Health, UpdateImage } from "./health";
+import { UpdateImage } from "./health";
 import { ChangeProject, Copy, Publish } from "./instanceCopies";
-import { InstanceSettings, LastFailure, ProtectionSection } from "./instanceSettings";
+import { Overview } from "./instanceOverview";
 
 const Terminal = lazy(() => import("../components/Terminal"));
 const Screen = lazy(() => import("../components/Screen"));
 const FIELDS = ["architecture", "description", "ephemeral", "profiles", "config", "devices"];
-const SAMPLE_SECONDS = 2;
 const OUTPUT = "Output";
 
 interface Props {
@@ -41,145 +46,143 @@ interface Props {
 
 export function Instance() {
   const [name] = useNames();
-  const { api, link, isAdmin, may, onInstance } = useScope();
+  const { api, link, onInstance } = useScope();
   const navigate = useNavigate();
   const url = urls.instances.one(name);
   const loaded = useApi<InstanceType>(api(url));
-  const can = (entitlement: string) => onInstance(entitlement, name);
-  const tabsOf = (instance: InstanceType) =>
-    Object.entries({
-      Terminal: can("can_exec") && <WhileRunning instance={instance} kind="exec" />,
-      Console: can("can_access_console") && <WhileRunning instance={instance} kind="console" />,
-      Screen: can("can_access_console") && isVm(instance) && <WhileRunning instance={instance} kind="screen" />,
-      Logs: (can("can_exec") || can("can_access_console")) && <Logs instance={instance} url={url} />,
-      Files: can("can_access_files") && <InstanceFiles instance={instance} />,
-      Snapshots: <Snapshots url={url} noun="instance" name={name} />,
-      Backups: may("view", "instances") && <BackupsOf kind="instance" name={name} />,
-      Devices: <Devices instance={instance} url={url} />,
-      Configuration: <Configuration instance={instance} url={url} />,
-      History: isAdmin && <HistoryList object={api(url)} />,
-    }).filter(([, element]) => element);
+  const instance = loaded.data;
+  const mayEdit = onInstance("can_edit", name);
   return (
     <Page
       title={name}
       parent={["Instances", "/instances"]}
-      badge={loaded.data && <Badge>{statusOf(loaded.data)}</Badge>}
+      badge={instance && <Badge>{statusOf(instance)}</Badge>}
+      subtitle={instance && <Subtitle instance={instance} />}
       actions={
-        loaded.data && (
-          <>
-            {can("can_edit") && <UpdateImage instance={loaded.data} />}
-            {can("can_edit") && <Rename instance={loaded.data} url={url} />}
-            {can("can_edit") && <Move instance={loaded.data} url={url} />}
-            <ChangeProject instance={loaded.data} />
-            <Copy instance={loaded.data} />
-            <Publish instance={loaded.data} />
-            {can("can_manage_backups") && <Export instance={loaded.data} url={url} />}
-            <PowerActions instances={[loaded.data]} onDeleted={() => navigate(link("/instances"))} />
-          </>
+        instance && (
+          <PowerActions key={url} instances={[instance]} layout="page" onDeleted={() => navigate(link("/instances"))}>
+            {mayEdit && <UpdateImage instance={instance} />}
+            {mayEdit && <Rename instance={instance} url={url} />}
+            {mayEdit && <Move instance={instance} url={url} />}
+            <ChangeProject instance={instance} />
+            <Copy instance={instance} />
+            <Publish instance={instance} />
+            {onInstance("can_manage_backups", name) && <Export instance={instance} url={url} />}
+          </PowerActions>
         )
       }
     >
-      <Load from={loaded}>
-        {(instance) => (
-          <>
-            <Tabs
-              base={path`/instances/${name}`}
-              tabs={[
-                ["Overview", ""],
-                ...tabsOf(instance).map(([tab]): [string, string] => [tab, `/${tab.toLowerCase()}`]),
-              ]}
-            />
-            <Suspense>
-              <Routes>
-                <Route index element={<Overview key={url} instance={instance} />} />
-                {tabsOf(instance).map(([tab, element]) => (
-                  <Route key={tab} path={tab.toLowerCase()} element={element} />
-                ))}
-                <Route
-                  path="*"
-                  element={<Empty title="This section does not exist, or your roles do not include it" />}
-                />
-              </Routes>
-            </Suspense>
-          </>
-        )}
-      </Load>
+      <Load from={loaded}>{(instance) => <Sections key={url} instance={instance} url={url} />}</Load>
     </Page>
   );
 }
 
-function WhileRunning({ instance, kind }: { instance: InstanceType; kind: "exec" | "console" | "screen" }) {
-  if (isActive(instance) && instance.status !== "Frozen")
-    return kind === "screen" ? (
-      <Screen name={instance.name} />
-    ) : (
-      <Terminal key={kind} name={instance.name} kind={kind} />
-    );
-  return <Empty title={`${instance.name} is not running`}>It must be started before you can connect.</Empty>;
+function Subtitle({ instance }: Pick<Props, "instance">) {
+  const scope = useScope();
+  const { isClustered, link } = scope;
+  const { description, location, stack } = instance;
+  return (
+    <span className="instance-subtitle">
+      <span>
+        {isVm(instance) ? <Monitor /> : <Box />}{" "}
+        {workloadOf(instance) === "application" ? "Application" : typeLabel(instance)}
+      </span>
+      {isClustered && (
+        <span>
+          <Server /> On{" "}
+          {mayOpen(scope, "cluster") ? <Link to={link(path`/cluster/${location}`)}>{location}</Link> : location}
+        </span>
+      )}
+      {stack && (
+        <span>
+          <Layers /> In the stack <Link to={link(path`/stacks/${stack}`)}>{stack}</Link>
+        </span>
+      )}
+      {description && <span>{description}</span>}
+    </span>
+  );
 }
 
-function Overview({ instance }: Pick<Props, "instance">) {
-  const { api, link, isClustered, may } = useScope();
-  // Usage and the confirmations of a replica cause no events, so they are sampled while the page is visible.
-  const isSampled = isActive(instance) || "cluster.failover" in instance.expanded_config;
-  const loaded = useApi<InstanceState>(
-    instance.status === "Error" ? null : api(urls.instances.state(instance.name)),
-    isSampled ? SAMPLE_SECONDS : undefined,
-  );
-  const state = loaded.data;
-  const readings = useReadings(loaded, LIVE_SECONDS / SAMPLE_SECONDS + 2);
-  const failover = state?.failover;
+/** A view that has its own address. Its content is false if the user's roles do not include it. */
+type View = [segment: string, content: ReactNode, label?: string];
+
+/** The tabs and the present view. A tab with several views has a switch between them. */
+function Sections({ instance, url }: Props) {
+  const [name, segment = ""] = useNames();
+  const { api, link, isAdmin, may, onInstance } = useScope();
+  const can = (entitlement: string) => onInstance(entitlement, name);
+  const hasConsole = can("can_access_console");
+  const all: Record<string, View[]> = {
+    Overview: [["", <Overview instance={instance} />]],
+    Logs: [["logs", (can("can_exec") || hasConsole) && <Logs instance={instance} url={url} />]],
+    Terminal: [
+      ["terminal", can("can_exec") && <WhileRunning instance={instance} kind="exec" />, "Shell"],
+      ["console", hasConsole && <WhileRunning instance={instance} kind="console" />, "Console"],
+    ],
+    Screen: [["screen", hasConsole && isVm(instance) && <WhileRunning instance={instance} kind="screen" />]],
+    Files: [["files", can("can_access_files") && <InstanceFiles instance={instance} />]],
+    Snapshots: [["snapshots", <Snapshots url={url} noun="instance" name={name} />]],
+    Backups: [["backups", may("view", "instances") && <BackupsOf kind="instance" name={name} />]],
+    Configuration: [
+      ["configuration", <Configuration instance={instance} url={url} />, "Keys"],
+      ["devices", <Devices instance={instance} url={url} />, "Devices"],
+    ],
+    History: [["history", isAdmin && <HistoryList object={api(url)} />]],
+  };
+  const tabs = Object.entries(all)
+    .map(([title, views]) => ({ title, views: views.filter(([, content]) => content) }))
+    .filter(({ views }) => views.length);
+  const isShown = (view: View) => view[0] === segment;
+  const tab = tabs.find(({ views }) => views.some(isShown));
+  const to = (view: View) => link(path`/instances/${name}` + (view[0] && `/${view[0]}`));
   return (
-    <div className="stack">
-      <Facts
-        items={[
-          ["Description", instance.description],
-          ["Type", typeLabel(instance)],
-          ["Health", state?.health && <Health health={state.health} />],
-          ["Last update", state?.update_error],
-          ["Member", isClustered && instance.location],
-          ["Stack", instance.stack],
-          ["Reached at", instance.endpoints && <Endpoints instance={instance} state={state} />],
-          ["Addresses", addressesOf(state).join(", ")],
-          ["Image", instance.config["image.description"]],
-          ["Architecture", instance.architecture],
-          ["Created", format.time(instance.created_at)],
-          ["Processes", state?.processes === -1 ? "Unknown: the agent is not running" : state?.processes],
-          [
-            "Profiles",
-            <span className="row">
-              {may("view", "profiles")
-                ? instance.profiles.map((name) => (
-                    <Link key={name} to={link(path`/profiles/${name}`)}>
-                      {name}
-                    </Link>
-                  ))
-                : instance.profiles.join(", ")}
-            </span>,
-          ],
-        ]}
-      />
-      <LastFailure instance={instance} state={state} />
-      {instance.status === "Error" && (
-        <Empty title={`${instance.location} is offline`}>The state of this instance is not known.</Empty>
+    <>
+      <nav className="tabs" aria-label="Sections">
+        {tabs.map(({ title, views }) => (
+          <Link
+            key={title}
+            to={to(views[0])}
+            className={title === tab?.title ? "active" : undefined}
+            aria-current={title === tab?.title ? "page" : undefined}
+          >
+            {title}
+          </Link>
+        ))}
+      </nav>
+      {tab && tab.views.length > 1 && (
+        <nav className="instance-views" aria-label={tab.title}>
+          {tab.views.map((view) => (
+            <Link key={view[0]} to={to(view)} aria-current={isShown(view) ? "page" : undefined}>
+              {view[2]}
+            </Link>
+          ))}
+        </nav>
       )}
-      <ProtectionSection
-        instance={instance}
-        failover={[
-          ["Failover", failover && [failover.status, failover.message].filter(Boolean).join(": ")],
-          ["Fails over with", failover?.group.join(", ")],
-          ["Would not follow", failover?.bound_addresses?.join(". ")],
-          ["Replica", failover?.standby && <ReplicaAge status={failover} withStandby />],
-          ["Last failover", failover && lastFailover(failover)],
-          ["Diverged data", failover?.diverged.map((copy) => `${copy.name}: ${describeCopy(copy)}`).join(". ")],
-        ]}
-      />
-      <InstanceSettings instance={instance} state={state} />
-      <UsageCharts
-        url={api(urls.instances["usage-history"](instance.name))}
-        live={isActive(instance) ? readings : undefined}
-      />
-    </div>
+      <div className="instance-view">
+        <Suspense key={segment}>
+          {tab?.views.find(isShown)![1] ?? (
+            <Empty title="This section does not exist, or your roles do not include it" />
+          )}
+        </Suspense>
+      </div>
+    </>
+  );
+}
+
+function WhileRunning({ instance, kind }: { instance: InstanceType; kind: "exec" | "console" | "screen" }) {
+  const { name, location, status } = instance;
+  if (isActive(instance) && status !== "Frozen")
+    return kind === "screen" ? <Screen name={name} /> : <Terminal key={kind} name={name} kind={kind} />;
+  if (status === "Error")
+    return (
+      <Empty title={`${name} cannot be reached`} icon={PowerOff}>
+        Its member {location} does not respond.
+      </Empty>
+    );
+  return (
+    <Empty title={`${name} is not running`} icon={PowerOff}>
+      It must be started before you can connect.
+    </Empty>
   );
 }
 
@@ -263,6 +266,7 @@ function Move({ instance, url }: Props) {
   return (
     <DialogAction
       label="Move"
+      icon={ArrowRightLeft}
       title={`Move instance ${instance.name}`}
       done={`Moved ${instance.name}`}
       run={({ text, flag }) => move(text("target"), flag("live"), flag("with_group"))}
@@ -290,7 +294,8 @@ function Rename({ instance, url }: Props) {
   };
   return (
     <DialogAction
-      label="Rename"
+      label={isActive(instance) ? "Rename (stop it first)" : "Rename"}
+      icon={TextCursorInput}
       title={`Rename instance ${instance.name}`}
       disabled={isActive(instance)}
       run={({ text }) => rename(text("name"))}
@@ -322,6 +327,7 @@ function Export({ instance, url }: Props) {
   return (
     <DialogAction
       label="Export"
+      icon={Download}
       title={`Export instance ${instance.name}`}
       run={({ text, flag }) => save(text("file"), flag("snapshots"))}
     >

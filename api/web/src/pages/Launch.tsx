@@ -1,12 +1,30 @@
 /** The form that creates an instance from any source. */
 
 import { useQuery } from "@tanstack/react-query";
+import {
+  AppWindow,
+  ArchiveRestore,
+  Box,
+  Cpu,
+  Database,
+  Disc3,
+  FileArchive,
+  HardDrive,
+  HeartPulse,
+  KeyRound,
+  Layers,
+  type LucideIcon,
+  Network,
+  Rocket,
+  ShieldCheck,
+  Variable,
+} from "lucide-react";
 import { type FormEvent, type ReactNode, useEffect, useRef, useState } from "react";
 import { Link, useNavigate } from "react-router-dom";
 import { path } from "../api/client";
 import { messageOf, useApi } from "../api/live";
 import { launch } from "../api/steps";
-import type { Devices, Image, OffsiteBackup, RestoreChange, Volume } from "../api/types";
+import type { Config, Devices, Image, OffsiteBackup, RestoreChange, Volume } from "../api/types";
 import * as urls from "../api/urls";
 import { useRequest } from "../components/actions";
 import { Check, Input, Load, Notice, Page, Select, TextArea } from "../components/basics";
@@ -15,8 +33,11 @@ import * as format from "../format";
 import { isVm } from "../instances";
 import { BLANK, type Draft, type Plan, type Source, commandsOf, isComplete, planOf } from "../launch";
 import * as settings from "../instanceConfig";
+import { SCHEDULE } from "../protection";
+import { RESTART, describeCheck, describeRestart } from "../supervision";
 import { imageLabel } from "./Images";
 import { LatestProgress } from "./Operations";
+import { Details } from "./instancePanels";
 import * as fields from "./instanceFields";
 import { FailoverCost, Problems, readPrerequisites, reportProtection } from "./protection";
 import { RemoteImageFields } from "./remoteImages";
@@ -30,6 +51,15 @@ const KINDS = {
   backup: ["Backup", "From a backup target"],
 };
 type Kind = keyof typeof KINDS;
+const KIND_ICONS = {
+  system: Box,
+  application: AppWindow,
+  iso: Disc3,
+  disk: HardDrive,
+  export: FileArchive,
+  backup: ArchiveRestore,
+};
+const WORKLOADS = { container: "Container", application: "Application", vm: "Virtual machine" };
 type Option = [value: string, label: string];
 
 const REGISTRY = "registry";
@@ -102,22 +132,26 @@ function useSource(images: Image[], volumes: Volume[]) {
   const element = (
     <>
       <div className="sources" role="radiogroup" aria-label="Source">
-        {kinds.map((one) => (
-          <label key={one}>
-            <input
-              type="radio"
-              name="kind"
-              checked={kind === one}
-              onChange={() => {
-                setKind(one);
-                setFile(undefined);
-              }}
-            />
-            <span>
-              <strong>{KINDS[one][0]}</strong> <small>{KINDS[one][1]}</small>
-            </span>
-          </label>
-        ))}
+        {kinds.map((offer) => {
+          const Icon = KIND_ICONS[offer];
+          return (
+            <label key={offer}>
+              <Icon />
+              <span>
+                <strong>{KINDS[offer][0]}</strong> <small>{KINDS[offer][1]}</small>
+              </span>
+              <input
+                type="radio"
+                name="kind"
+                checked={kind === offer}
+                onChange={() => {
+                  setKind(offer);
+                  setFile(undefined);
+                }}
+              />
+            </label>
+          );
+        })}
       </div>
       {offered && (
         <Select
@@ -153,13 +187,33 @@ function useSource(images: Image[], volumes: Volume[]) {
   return { source: sourceOf(), workload, element, choose };
 }
 
-function Part({ title, children }: { title: string; children: ReactNode }) {
+interface PartProps {
+  title: string;
+  icon: LucideIcon;
+  hint?: string;
+  disabled?: boolean;
+  children: ReactNode;
+}
+
+function Part({ title, icon: Icon, hint, disabled, children }: PartProps) {
   return (
-    <fieldset className="card stack">
-      <legend>{title}</legend>
+    <fieldset className="card stack" disabled={disabled}>
+      <legend>
+        <Icon />
+        {title} {hint && <small>{hint}</small>}
+      </legend>
       {children}
     </fieldset>
   );
+}
+
+/** Return the name of what an instance is made from, as far as the user has chosen it. */
+function sourceLabel(source: Source): string {
+  if (source.kind === "image") return source.label;
+  if (source.kind === "remote") return source.alias;
+  if (source.kind === "registry") return source.reference;
+  if (source.kind === "backup") return source.of && `Backup of ${source.of}`;
+  return (source.kind === "iso" && source.volume?.name) || source.file?.name || "";
 }
 
 /** Return what a restore does beyond creating objects, as sentences. */
@@ -198,6 +252,7 @@ function Form({ images }: { images: Image[] }) {
   const bind = fields.binder(draft, change);
   const profiles = draft.profiles.map((name) => choices.profiles.find((one) => one.name === name));
   const inherited: Devices = Object.assign({}, ...profiles.map((one) => one?.devices));
+  const inheritedKeys = settings.inheritedConfig(choices.profiles, draft.profiles);
   const [, root] = settings.mainDevices(inherited).root;
   const pool = draft.pool || root.pool || "";
   const site = { instance: draft.name, workload, pool, member: draft.target, volumes: choices.volumes };
@@ -205,7 +260,7 @@ function Form({ images }: { images: Image[] }) {
   let preview: Plan | undefined;
   let command: string;
   try {
-    preview = planOf(draft, source, site, inherited);
+    preview = planOf(draft, source, site, inherited, inheritedKeys);
     command = commandsOf({ ...preview, name: draft.name || "NAME" }, project, isClustered);
   } catch (error) {
     command = `# ${messageOf(error)}`;
@@ -224,7 +279,7 @@ function Form({ images }: { images: Image[] }) {
     throw new Error(`Nothing was restored yet. ${text} To go ahead, press Launch again.`);
   };
   const run = async () => {
-    const plan = planOf(draft, source, site, inherited);
+    const plan = planOf(draft, source, site, inherited, inheritedKeys);
     const problems = plan.protect ? (await refetch({ throwOnError: true })).data!.failover : [];
     if (problems.length) throw new Error(["Nothing was changed.", ...problems.map((lack) => lack.message)].join(" "));
     await launch(plan, {
@@ -247,10 +302,9 @@ function Form({ images }: { images: Image[] }) {
 
   const fromProfiles = isComplete(source) ? "As it was" : `${root.pool ?? "None"} (from profiles)`;
   return (
-    <form className="launch stack" onSubmit={onSubmit}>
+    <form className="launch" onSubmit={onSubmit}>
       <fieldset className="plain stack" disabled={request.isBusy}>
-        <fieldset className="card stack" disabled={isImported}>
-          <legend>What and where</legend>
+        <Part title="What and where" icon={Box} disabled={isImported}>
           <Input
             label="Name"
             required
@@ -268,12 +322,12 @@ function Form({ images }: { images: Image[] }) {
             <Select label="Storage pool" options={[["", fromProfiles], ...choices.pools]} {...bind("pool")} />
           </div>
           {isComplete(source) && <small>It gets the settings, devices and protection that it had.</small>}
-        </fieldset>
+        </Part>
         {!isComplete(source) && (
           <>
-            <Resources {...{ draft, change, workload, inherited, choices }} />
+            <Resources {...{ draft, change, workload, inherited, inheritedKeys, choices }} />
             {may("view", "storage_volumes") && (
-              <Part title="Volumes">
+              <Part title="Volumes" icon={Database} hint="For data that outlasts the instance">
                 <fields.RowList
                   noun="volume"
                   rows={draft.volumes}
@@ -286,7 +340,15 @@ function Form({ images }: { images: Image[] }) {
             )}
             {settings.permits(choices.restrictions, "devices.proxy") && <Ports {...{ draft, change, workload }} />}
             {source.kind !== "iso" && <Inside {...{ draft, change, workload }} />}
-            <Part title="Protection">
+            <Part title="Restarts and health" icon={HeartPulse}>
+              <fields.SupervisionFields
+                row={draft.supervision}
+                change={(changed) => change({ supervision: { ...draft.supervision, ...changed } })}
+                workload={workload}
+                inherited={inheritedKeys}
+              />
+            </Part>
+            <Part title="Protection" icon={ShieldCheck}>
               {isClustered && (
                 <Flag label="Protect it with failover and backups" name="protect" {...{ draft, change }} />
               )}
@@ -302,12 +364,24 @@ function Form({ images }: { images: Image[] }) {
           </>
         )}
         {takesProfiles && choices.profiles.length > 1 && <Profiles {...{ draft, change, choices }} />}
+        <details className="card">
+          <summary>Equivalent commands</summary>
+          <pre className="commands">{command}</pre>
+        </details>
       </fieldset>
-      <details className="card">
-        <summary>Equivalent commands</summary>
-        <pre className="commands">{command}</pre>
-      </details>
-      <div className="stack save sticky">
+      <div className="card stack outcome">
+        <div className="summary">
+          <h2>{draft.name || "New instance"}</h2>
+          <Details
+            items={[
+              ["Type", !isComplete(source) && WORKLOADS[workload]],
+              ["Source", sourceLabel(source)],
+              ["Member", isClustered && (draft.target || "Automatic")],
+              ["Pool", isComplete(source) ? draft.pool : pool],
+              ...(preview && !isComplete(source) ? summaryOf(preview, inherited, inheritedKeys) : []),
+            ]}
+          />
+        </div>
         {request.error && (
           <Notice kind="bad">
             <p>{request.error}</p>
@@ -321,6 +395,7 @@ function Form({ images }: { images: Image[] }) {
         )}
         <div className="row">
           <button className="primary" aria-busy={request.isBusy} disabled={request.isBusy || choices.isLoading}>
+            {!request.isBusy && <Rocket />}
             Launch
           </button>
           {mayStart && !request.isBusy && <Flag label="Start it" name="start" {...{ draft, change }} />}
@@ -338,6 +413,25 @@ function Form({ images }: { images: Image[] }) {
       </div>
     </form>
   );
+}
+
+/** Return what a plan gives an instance, together with the devices and keys of its profiles. */
+function summaryOf(plan: Plan, inherited: Devices, inheritedKeys: Config): [label: string, text: string][] {
+  const config = { ...inheritedKeys, ...plan.config, ...plan.last };
+  const devices = { ...inherited, ...plan.devices, ...plan.later };
+  const list = (describe: (device: Config) => string | undefined) =>
+    Object.values(devices).map(describe).filter(Boolean).join(", ");
+  const backups = plan.last[SCHEDULE] ? "Daily backups" : "";
+  return [
+    ["Network", list((device) => (device.type === "nic" ? settings.networkOf(device) : ""))],
+    ["CPUs", config["limits.cpu"]],
+    ["Memory", settings.showSize(config["limits.memory"])],
+    ["Volumes", list(settings.volumeName)],
+    ["Ports", list((device) => settings.portRow(device)?.host)],
+    ["Restarts", config[RESTART] && describeRestart(config[RESTART])],
+    ["Health check", describeCheck(config)],
+    ["Protection", plan.protect ? "Failover and backups" : backups],
+  ];
 }
 
 interface Props {
@@ -360,18 +454,16 @@ function Resources({
   change,
   workload,
   inherited,
+  inheritedKeys: config,
   choices,
-}: WithWorkload & { inherited: Devices; choices: fields.Choices }) {
+}: WithWorkload & { inherited: Devices; inheritedKeys: Config; choices: fields.Choices }) {
   const bind = fields.binder(draft, change);
   const makesVm = workload === "vm";
   const { root, nic } = settings.mainDevices(inherited);
-  const config = Object.assign(
-    {},
-    ...draft.profiles.map((name) => choices.profiles.find((one) => one.name === name)?.config),
-  );
+  const { isClustered } = useScope();
   const network = settings.networkOf(nic[1]) ?? nic[1].nictype ?? "None";
   return (
-    <Part title="Resources">
+    <Part title="Resources and network" icon={Cpu}>
       <div className="cells">
         <Input label="CPUs" placeholder={config["limits.cpu"] ?? (makesVm ? "1" : "No limit")} {...bind("cpus")} />
         <fields.SizeInput
@@ -391,6 +483,11 @@ function Resources({
         <Select
           label="Network"
           options={[["", `${network} (from profiles)`], ...choices.networks]}
+          help={
+            draft.network.startsWith(settings.HOST_BRIDGE)
+              ? `The instance gets its address from that bridge's network, for example by DHCP${isClustered ? ". Each member on which it is to run needs a bridge of this name" : ""}`
+              : undefined
+          }
           {...bind("network")}
         />
         {makesVm && (
@@ -411,7 +508,7 @@ function Resources({
 
 function Ports({ draft, change, workload }: WithWorkload) {
   return (
-    <Part title="Published ports">
+    <Part title="Published ports" icon={Network} hint="Reach it through its host">
       <fields.RowList noun="port" rows={draft.ports} blank={fields.BLANK_PORT} onChange={(ports) => change({ ports })}>
         {(props) => <fields.PortFields {...props} isVm={workload === "vm"} />}
       </fields.RowList>
@@ -433,7 +530,7 @@ function Inside({ draft, change, workload }: WithWorkload) {
   return (
     <>
       {workload !== "vm" && (
-        <Part title="Environment">
+        <Part title="Environment" icon={Variable} hint="Variables for its programs">
           {workload === "application" && <Input label="Command" placeholder="That of the image" {...bind("command")} />}
           <fields.RowList
             noun="variable"
@@ -446,7 +543,7 @@ function Inside({ draft, change, workload }: WithWorkload) {
         </Part>
       )}
       {workload !== "application" && (
-        <Part title="Login">
+        <Part title="Login" icon={KeyRound}>
           <TextArea
             label="Public SSH keys"
             rows={2}
@@ -468,7 +565,7 @@ function Profiles({ draft, change, choices }: Props & { choices: fields.Choices 
   const set = (name: string, isOn: boolean) =>
     change({ profiles: [...draft.profiles.filter((one) => one !== name), ...(isOn ? [name] : [])] });
   return (
-    <Part title="Profiles">
+    <Part title="Profiles" icon={Layers}>
       <div className="row">
         {choices.profiles.map(({ name }) => (
           <Check

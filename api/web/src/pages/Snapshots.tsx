@@ -1,10 +1,11 @@
+import { Camera, History } from "lucide-react";
 import { call } from "../api/client";
 import { useApi } from "../api/live";
 import type { Snapshot } from "../api/types";
 import * as urls from "../api/urls";
 import { Table } from "../components/Table";
 import { Delete, DialogAction } from "../components/actions";
-import { Empty, Input, Load, Section } from "../components/basics";
+import { Ago, Empty, Input, Load, Section } from "../components/basics";
 import { useScope } from "../context";
 import * as format from "../format";
 
@@ -17,6 +18,7 @@ export function Snapshots({ url, noun, name, target }: { url: string; noun: stri
   const create = (
     <DialogAction
       label="Create snapshot"
+      icon={Camera}
       submit="Create"
       kind="primary"
       title={`Create a snapshot of ${name}`}
@@ -34,10 +36,25 @@ export function Snapshots({ url, noun, name, target }: { url: string; noun: stri
             label="snapshots"
             rows={snapshots.toReversed()}
             id={short}
-            empty={<Empty title="No snapshots">A snapshot lets you return to the present state later.</Empty>}
+            empty={
+              <Empty title="No snapshots" icon={Camera}>
+                A snapshot lets you return to the present state later.
+              </Empty>
+            }
             columns={[
               { title: "Name", text: short },
-              { title: "Taken", text: (row) => format.time(row.created_at) },
+              {
+                title: "Taken",
+                number: (row) => Date.parse(row.created_at),
+                render: (row) => (
+                  <>
+                    {format.time(row.created_at)}
+                    <small className="subtitle">
+                      <Ago time={row.created_at} />
+                    </small>
+                  </>
+                ),
+              },
               { title: "Expires", text: (row) => format.time(row.expires_at) || "Never", minor: true },
             ]}
             actions={(row) => (
@@ -45,6 +62,7 @@ export function Snapshots({ url, noun, name, target }: { url: string; noun: stri
                 {mayRestore && (
                   <DialogAction
                     label="Restore"
+                    icon={History}
                     name={`Restore snapshot ${short(row)}`}
                     kind="danger"
                     title={`Restore ${noun} ${name} to snapshot ${short(row)}?`}

@@ -1,6 +1,16 @@
 /** The file browser, for instances and backups. It never shows a file's content, which a guest controls. */
 
 import { useQuery } from "@tanstack/react-query";
+import {
+  Download,
+  File as FileIcon,
+  FileSymlink,
+  Folder,
+  FolderOpen,
+  PowerOff,
+  RefreshCw,
+  Upload as UploadIcon,
+} from "lucide-react";
 import { type FormEvent, type ReactNode, useState } from "react";
 import { Link, useSearchParams } from "react-router-dom";
 import { download, get, query } from "../api/client";
@@ -69,7 +79,12 @@ export function FileBrowser({ listUrl, fileUrl, isFixed, tools, actions }: Props
             <input name="path" aria-label="Go to directory" placeholder="Go to /path" autoComplete="off" required />
             <button>Go</button>
           </form>
-          {!isFixed && <button onClick={() => void listing.refetch()}>Reload</button>}
+          {!isFixed && (
+            <button onClick={() => void listing.refetch()}>
+              <RefreshCw />
+              Reload
+            </button>
+          )}
           {listing.data && tools?.(directory, listing.data)}
         </div>
       </div>
@@ -87,7 +102,7 @@ export function FileBrowser({ listUrl, fileUrl, isFixed, tools, actions }: Props
               rows={entries.map((entry, index) => ({ ...entry, index }))}
               id={(row) => String(row.index)}
               searchable
-              empty={<Empty title="This directory is empty" />}
+              empty={<Empty title="This directory is empty" icon={FolderOpen} />}
               columns={[
                 {
                   title: "Name",
@@ -112,6 +127,7 @@ export function FileBrowser({ listUrl, fileUrl, isFixed, tools, actions }: Props
                   {row.type === "file" && (
                     <Action
                       label="Download"
+                      icon={Download}
                       name={`Download ${row.name}`}
                       run={() => download(query(fileUrl, { path: join(directory, row.name) }), row.name)}
                     />
@@ -130,9 +146,13 @@ export function FileBrowser({ listUrl, fileUrl, isFixed, tools, actions }: Props
 function Name({ entry, to }: { entry: DirectoryEntry; to: string }) {
   return (
     <span className="file-name">
-      <svg viewBox="0 0 16 16" aria-hidden className={entry.is_directory ? "directory" : ""}>
-        <path d={entry.is_directory ? "M1 3h5l1.5 2H15v9H1z" : "M3 1h6l4 4v10H3zM9 1v4h4"} />
-      </svg>
+      {entry.is_directory ? (
+        <Folder className="directory" />
+      ) : entry.type === "symlink" ? (
+        <FileSymlink />
+      ) : (
+        <FileIcon />
+      )}
       {entry.is_directory ? <Link to={to}>{entry.name}</Link> : entry.name}
       {entry.type === "symlink" && <span className="muted"> {entry.target ? `→ ${entry.target}` : "(link)"}</span>}
     </span>
@@ -143,7 +163,11 @@ export function InstanceFiles({ instance }: { instance: Instance }) {
   const { api } = useScope();
   const fileUrl = api(urls.instances.files(instance.name));
   if (instance.type === "virtual-machine" && instance.status === "Stopped")
-    return <Empty title={`${instance.name} is not running`}>A virtual machine's files are read by its agent.</Empty>;
+    return (
+      <Empty title={`${instance.name} is not running`} icon={PowerOff}>
+        A virtual machine's files are read by its agent.
+      </Empty>
+    );
   return (
     <FileBrowser
       listUrl={api(urls.instances.directory(instance.name))}
@@ -171,7 +195,14 @@ function Upload({ url, directory, listing }: { url: string; directory: string; l
     }
   };
   return (
-    <DialogAction label="Upload" kind="primary" title={`Upload files to ${directory}`} done="Uploaded" run={upload}>
+    <DialogAction
+      label="Upload"
+      icon={UploadIcon}
+      kind="primary"
+      title={`Upload files to ${directory}`}
+      done="Uploaded"
+      run={upload}
+    >
       <UploadFields listing={listing} />
       {progress && (
         <Meter

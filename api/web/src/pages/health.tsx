@@ -1,20 +1,13 @@
-/** The health check of an instance, and the image updates of an application container. */
+/** The dialog that updates the image of an application container. */
 
+import { RefreshCw } from "lucide-react";
 import { call } from "../api/client";
-import type { Instance, InstanceState } from "../api/types";
+import type { Instance } from "../api/types";
 import * as urls from "../api/urls";
 import { DialogAction, notify } from "../components/actions";
-import { Badge, Check, Input } from "../components/basics";
+import { Check, Input } from "../components/basics";
 import { useScope } from "../context";
 import { LatestProgress } from "./Operations";
-
-export function Health({ health }: Required<Pick<InstanceState, "health">>) {
-  return (
-    <>
-      <Badge>{health.status}</Badge> {[health.message, health.output.slice(-300)].filter(Boolean).join(": ")}
-    </>
-  );
-}
 
 export function UpdateImage({ instance: { name, config } }: { instance: Instance }) {
   const { api } = useScope();
@@ -22,6 +15,7 @@ export function UpdateImage({ instance: { name, config } }: { instance: Instance
   return (
     <DialogAction
       label="Update"
+      icon={RefreshCw}
       title={`Update ${name}?`}
       run={async ({ text, flag }) => {
         const { metadata } = await call("POST", api(urls.instances.update(name)), {

@@ -1,5 +1,6 @@
 /** The dialogs that copy an instance, publish it as an image, and move it to another pool or project. */
 
+import { Copy as CopyIcon, Database, FolderInput, PackagePlus } from "lucide-react";
 import { useNavigate } from "react-router-dom";
 import { call, path, query } from "../api/client";
 import { messageOf, useApi } from "../api/live";
@@ -49,7 +50,7 @@ export function Copy({ instance }: Props) {
     navigate(pageOf(text("name"), text("project")));
   };
   return (
-    <DialogAction label="Copy" title={`Copy instance ${name}`} done={`Copied ${name}`} run={copy}>
+    <DialogAction label="Copy" icon={CopyIcon} title={`Copy instance ${name}`} done={`Copied ${name}`} run={copy}>
       <Input label="Name of the copy" name="name" required defaultValue={`${name}-copy`} />
       <Select label="Into project" name="project" options={projects} defaultValue={project} />
       <CopyPlace />
@@ -100,7 +101,13 @@ export function Publish({ instance }: Props) {
     }
   };
   return (
-    <DialogAction label="Publish" title={`Publish ${name} as an image`} done={`Published ${name}`} run={publish}>
+    <DialogAction
+      label="Publish"
+      icon={PackagePlus}
+      title={`Publish ${name} as an image`}
+      done={`Published ${name}`}
+      run={publish}
+    >
       <p>
         The image gets the files of its root disk, including any passwords and keys.
         {isActive(instance) && " It keeps running, and the image is made from a temporary snapshot."}
@@ -135,6 +142,7 @@ export function ChangePool({ instance, pools }: Props & { pools: string[] }) {
   return (
     <DialogAction
       label="Change pool"
+      icon={Database}
       submit="Move"
       title={`Move ${instance.name} to another pool`}
       done={`Moved ${instance.name}`}
@@ -165,6 +173,7 @@ export function ChangeProject({ instance }: Props) {
   return (
     <DialogAction
       label="Change project"
+      icon={FolderInput}
       submit="Move"
       title={`Move ${name} to another project`}
       done={`Moved ${name}`}

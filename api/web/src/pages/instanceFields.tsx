@@ -1,13 +1,17 @@
 /** The fields that the launch form and an instance's page share. */
 
+import { Plus, X } from "lucide-react";
 import { type ReactNode, useId, useState } from "react";
 import { type Loaded, useApi } from "../api/live";
-import type { Named, Network, Pool, Volume } from "../api/types";
+import type { Config, Named, Network, Pool, Volume } from "../api/types";
 import * as urls from "../api/urls";
 import { Input, Select } from "../components/basics";
 import { useScope } from "../context";
 import * as settings from "../instanceConfig";
+import { RESTART, type Supervision, describeCheck, describeRestart } from "../supervision";
 import "./instance.css";
+
+type Option = [value: string, label: string];
 
 /** Return the objects that an instance of the selected project can use, as far as the user may see them. */
 export function useChoices() {
@@ -20,13 +24,17 @@ export function useChoices() {
   const profiles = useApi<settings.Profile[]>(mayView ? api(urls.profiles.expanded) : null);
   const isAwaited = ({ data, error }: Loaded<unknown>) => !data && !error;
   const ready = (all: (Pool | Network)[]) => all.filter((one) => one.status === "Created").map((one) => one.name);
+  const restrictions = useApi<Named[]>(urls.projects.expanded).data?.find(({ name }) => name === project)?.config;
+  const bridges = networks
+    .filter(({ managed, type }) => !managed && type === "bridge" && settings.permits(restrictions, "devices.nic"))
+    .map(({ name }): Option => [settings.HOST_BRIDGE + name, `${name} (bridge of the host)`]);
   return {
     pools: ready(pools),
-    networks: ready(networks.filter((one) => one.managed)),
+    networks: [...ready(networks.filter(({ managed }) => managed)).map((name): Option => [name, name]), ...bridges],
     volumes: volumes.data?.filter((one) => !one.name.includes("/")) ?? [],
     profiles: profiles.data ?? [],
     isLoading: (mayView && isAwaited(profiles)) || (seesVolumes && isAwaited(volumes)),
-    restrictions: useApi<Named[]>(urls.projects.expanded).data?.find((one) => one.name === project)?.config,
+    restrictions,
   };
 }
 export type Choices = ReturnType<typeof useChoices>;
@@ -105,12 +113,18 @@ export function RowList<T>({ noun, rows, blank, onChange, children }: ListProps<
       {rows.map((row, index) => (
         <div key={`${removals} ${index}`} className="entry" role="group" aria-label={`${noun} ${index + 1}`}>
           {children({ row, change: (fields) => onChange(rows.with(index, { ...row, ...fields })) })}
-          <button type="button" aria-label={`Remove ${noun} ${index + 1}`} onClick={() => remove(index)}>
-            Remove
+          <button
+            type="button"
+            className="icon"
+            aria-label={`Remove ${noun} ${index + 1}`}
+            onClick={() => remove(index)}
+          >
+            <X />
           </button>
         </div>
       ))}
       <button type="button" onClick={() => onChange([...rows, blank])}>
+        <Plus />
         Add {noun}
       </button>
     </>
@@ -184,5 +198,81 @@ export function VariableFields({ row, change }: RowProps<settings.VariableRow>) 
       <Input label="Variable" required {...bind("name")} />
       <Input label="Value" {...bind("value")} />
     </div>
+  );
+}
+
+interface SupervisionProps extends RowProps<Supervision> {
+  workload: settings.Workload;
+  /** The keys of the instance's profiles. */
+  inherited: Config;
+}
+
+/** The fields for restarts and for the health check. */
+export function SupervisionFields({ row, change, workload, inherited }: SupervisionProps) {
+  const bind = binder(row, change);
+  const [initial] = useState(row);
+  const policies = [...new Set(["on-failure", "true", "false", initial.restart])].filter(Boolean);
+  const usualRestart = inherited[RESTART]
+    ? `${describeRestart(inherited[RESTART])} (from profiles)`
+    : "Only if protected, after a crash";
+  const inheritedCheck = describeCheck(inherited);
+  const ownCheck = workload === "application" ? "That of the image, if any" : "None";
+  const checks: Option[] = [
+    ["", inheritedCheck ? `${inheritedCheck} (from profiles)` : ownCheck],
+    ["http", "HTTP request"],
+    ["tcp", "TCP connection"],
+    ["command", "Command"],
+    ["several", "Several of these"],
+    ["off", "Off"],
+  ];
+  const shows = (probe: string) => [probe, "several"].includes(row.check);
+  const required = row.check !== "several";
+  return (
+    <>
+      <div className="columns">
+        <Select
+          label="Restart automatically"
+          options={[["", usualRestart], ...policies.map((policy): Option => [policy, describeRestart(policy)])]}
+          {...bind("restart")}
+        />
+        <Select label="Health check" options={checks} {...bind("check")} />
+      </div>
+      {!["", "off"].includes(row.check) && (
+        <>
+          <div className="columns">
+            {shows("http") && (
+              <Input
+                label="HTTP port and path"
+                required={required}
+                pattern="\d+(/.*)?"
+                placeholder="80/healthz"
+                help="A GET without TLS must give 2xx or 3xx"
+                {...bind("http")}
+              />
+            )}
+            {shows("tcp") && (
+              <Input label="TCP port" required={required} type="number" min={1} max={65535} {...bind("tcp")} />
+            )}
+            {shows("command") && (
+              <Input
+                label="Check command"
+                required={required}
+                placeholder="pg_isready"
+                help="It runs without a shell, and must exit with 0"
+                {...bind("command")}
+              />
+            )}
+            <Input
+              label="Seconds between checks"
+              type="number"
+              min={1}
+              placeholder={inherited["healthcheck.interval"] ?? "10"}
+              {...bind("interval")}
+            />
+          </div>
+          <small>An unhealthy instance causes a warning and a notification, but is not restarted.</small>
+        </>
+      )}
+    </>
   );
 }

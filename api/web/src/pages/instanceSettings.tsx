@@ -1,22 +1,40 @@
-/** The sections of an instance's overview. Each shows the effective values and their origins, and has its forms. */
+/** The cards of an instance's overview. Each shows what is set, and has the forms that change it or add to it. */
 
+import {
+  Cpu,
+  Database,
+  Disc3,
+  HeartPulse,
+  Network,
+  Pencil,
+  Plus,
+  Scaling,
+  ShieldCheck,
+  SlidersHorizontal,
+  Trash2,
+  Unplug,
+  Variable,
+} from "lucide-react";
 import { type ReactNode, useState } from "react";
 import { Link } from "react-router-dom";
 import { call, path } from "../api/client";
 import { createVolume, removeDevices, urlOf, withUndo } from "../api/steps";
 import type { Config, Devices, Instance, InstanceState } from "../api/types";
 import * as urls from "../api/urls";
-import { Table } from "../components/Table";
+import { Menu } from "../components/Menu";
 import { DialogAction, type Values } from "../components/actions";
-import { Badge, Facts, Input, Notice, Section, Select } from "../components/basics";
+import { Ago, Badge, Input, Notice, Select } from "../components/basics";
 import { useScope } from "../context";
 import * as format from "../format";
+import * as settings from "../instanceConfig";
 import { FAILOVER, LOCK, SCHEDULE, SCHEDULES, explanationOf } from "../protection";
 import { isTrue } from "../rights";
-import * as settings from "../instanceConfig";
-import { endpointsOf } from "../usage";
+import * as supervision from "../supervision";
+import { ReplicaAge, lastFailover } from "./Cluster";
+import { describeCopy } from "./DivergedData";
 import { ChangePool } from "./instanceCopies";
 import * as fields from "./instanceFields";
+import { type Detail, Details, Panel, withNote } from "./instancePanels";
 import { AddFixedAddress, BackupsAndLock, Protect, Unprotect, useProtection } from "./protection";
 
 interface Shown {
@@ -25,18 +43,18 @@ interface Shown {
 }
 type Props = Shown & { choices: fields.Choices; mayEdit: boolean };
 type Device = [name: string, keys: Config];
-type Fact = [label: string, value: ReactNode];
+
+const EDIT = (
+  <>
+    <Pencil />
+    Edit
+  </>
+);
 
 const patch = (instance: Instance, body: { config?: Config; devices?: Devices }) =>
   call("PATCH", urlOf(instance), body);
 const devicesOf = (instance: Instance, type: string) =>
   Object.entries(instance.expanded_devices).filter(([, device]) => device.type === type);
-
-const withOrigin = (value: ReactNode, origin: string) => (
-  <>
-    {value} <small className="origin">{origin}</small>
-  </>
-);
 
 /** A form's rows are kept in its dialog, so that each opening starts afresh. They reach `run` as JSON. */
 function Held<T>({ initial, children }: { initial: T; children: (value: T, set: (value: T) => void) => ReactNode }) {
@@ -50,118 +68,143 @@ function Held<T>({ initial, children }: { initial: T; children: (value: T, set: 
 }
 const held = <T,>({ text }: Values): T => JSON.parse(text("held"));
 
-export function LastFailure({ instance: { name, failure }, state }: Shown) {
-  const { link, onInstance } = useScope();
-  const status = failure?.exit_status ?? state?.exit_status;
-  if (!failure && status === undefined) return null;
-  const logs = onInstance("can_access_console", name) && (
-    <Link to={link(path`/instances/${name}/logs`)}>Read its output</Link>
-  );
-  return (
-    <Section title={failure ? "Last failure" : "Last exit"} actions={logs}>
-      <Facts
-        items={[
-          ["Cause", failure?.reason],
-          ["Time", failure && format.time(failure.at)],
-          ["Restarts in a row", failure?.restarts || undefined],
-          ["Last exit status", status?.toString()],
-        ]}
-      />
-    </Section>
-  );
-}
-
-/** `failover` has the facts of the failover status, of which the first is that status itself. */
-export function ProtectionSection({
-  instance,
-  failover: [[, status], ...more],
-}: {
-  instance: Instance;
-  failover: Fact[];
-}) {
-  const { profiles } = fields.useChoices();
-  const { data: now, error } = useProtection(instance, "page");
-  const config = instance.expanded_config;
-  const origin = (key: string) => settings.originOf(instance, profiles, "config", key);
-  const schedule = config[SCHEDULE] ?? now?.backups[0]?.schedule;
-  const isInherited = schedule && !config[SCHEDULE] && !instance.ephemeral;
-  const scheduler = isInherited
-    ? now?.project?.[SCHEDULE]
-      ? "From the project"
-      : "From the server"
-    : origin(SCHEDULE);
-  const backups = now?.backups.filter((one) => one.last_backup_at || (schedule && one.status !== "Excluded")) ?? [];
-  const mayEdit = useScope().onInstance("can_edit", instance.name);
-  const actions = mayEdit && (
-    <>
-      {!isTrue(config[FAILOVER]) && <Protect instance={instance} />}
-      {now && isTrue(config[FAILOVER]) && !now.addresses.length && <AddFixedAddress instance={instance} now={now} />}
-      {now && (isTrue(config[FAILOVER]) || now.addresses.length > 0) && <Unprotect instance={instance} now={now} />}
-      {now && <BackupsAndLock instance={instance} group={now.instances} />}
-    </>
-  );
-  return (
-    <Section title="Protection" actions={actions}>
-      {error && <Notice kind="warn">Its backups and fixed address could not be read: {error.message}</Notice>}
-      <Facts
-        items={[
-          ["Failover", withOrigin(isTrue(config[FAILOVER]) ? status || "On" : "Off", origin(FAILOVER))],
-          [
-            "Backups",
-            schedule !== undefined && withOrigin(SCHEDULES[schedule] ?? (schedule || "Not scheduled"), scheduler),
-          ],
-          ...backups.map((one): Fact => [
-            one.target ? `Last backup to ${one.target}` : "Last backup",
-            withOrigin(
-              <>
-                <Badge>{one.status}</Badge> {format.time(one.last_backup_at) || "Never"}
-              </>,
-              explanationOf(one),
-            ),
-          ]),
-          ["Not in any backup", backups[0]?.uncovered.join("; ")],
-          ...(now?.addresses ?? []).map((fixed, index): Fact => [
-            index ? `Fixed address ${index + 1}` : "Fixed address",
-            withOrigin(fixed.address, `Forwards ${fixed.targets.join(", ")}, on ${fixed.network}`),
-          ]),
-          ["Deletion", withOrigin(isTrue(config[LOCK]) ? "Locked" : "Allowed", origin(LOCK))],
-          ...more,
-        ]}
-      />
-    </Section>
-  );
-}
-
-export function InstanceSettings(shown: Shown) {
+/** The cards in columns. `children` is a further card for the first column. */
+export function InstanceSettings({ children, ...shown }: Shown & { children: ReactNode }) {
   const props = {
     ...shown,
     choices: fields.useChoices(),
     mayEdit: useScope().onInstance("can_edit", shown.instance.name),
   };
   return (
-    <>
-      <Resources {...props} />
-      <Storage {...props} />
-      <Addresses {...props} />
-      <Ports {...props} />
-      <Environment {...props} />
-    </>
+    <div className="instance-panels">
+      <div>
+        <Protection {...props} />
+      </div>
+      <div>
+        <Connections {...props} />
+        <Storage {...props} />
+      </div>
+      <div>
+        <Settings {...props} />
+        {children}
+      </div>
+    </div>
   );
 }
 
-const AUTOSTART: Config = { true: "Always", false: "Never", "": "If it was running" };
+function Protection({ instance, state, choices, mayEdit }: Props) {
+  const { isClustered } = useScope();
+  const { data: now, error } = useProtection(instance, "page");
+  const config = instance.expanded_config;
+  const failover = state?.failover;
+  const isProtected = isTrue(config[FAILOVER]);
+  const origin = (key: string) => settings.originOf(instance, choices.profiles, "config", key);
+  const schedule = config[SCHEDULE] ?? now?.backups[0]?.schedule;
+  const isInherited = schedule && !config[SCHEDULE] && !instance.ephemeral;
+  const scheduler = now?.project?.[SCHEDULE] ? "From the project" : "From the server";
+  const backups = now?.backups.filter((row) => row.last_backup_at || (schedule && row.status !== "Excluded")) ?? [];
+  const actions = mayEdit && (
+    <>
+      {!isProtected && <Protect instance={instance} />}
+      {now && (
+        <Menu name="Edit protection" face={EDIT}>
+          <BackupsAndLock instance={instance} group={now.instances} />
+          {isProtected && !now.addresses.length && <AddFixedAddress instance={instance} now={now} />}
+          {(isProtected || now.addresses.length > 0) && <Unprotect instance={instance} now={now} />}
+        </Menu>
+      )}
+    </>
+  );
+  const status = failover ? withNote(<Badge>{failover.status}</Badge>, failover.message || origin(FAILOVER)) : "On";
+  return (
+    <Panel title="Protection" icon={ShieldCheck} actions={actions}>
+      {error && <Notice kind="warn">Its backups and fixed address could not be read: {error.message}</Notice>}
+      <Details
+        items={[
+          ["Failover", isProtected ? status : isClustered && "Off"],
+          ["Replica", failover?.standby && <ReplicaAge status={failover} withStandby />],
+          ["Fails over with", failover?.group.join(", ")],
+          ["Would not follow", failover?.bound_addresses?.join(". ")],
+          ["Last failover", failover && lastFailover(failover)],
+          ["Diverged data", failover?.diverged.map((copy) => `${copy.name}: ${describeCopy(copy)}`).join(". ")],
+          ...(now?.addresses ?? []).map((fixed, index): Detail => [
+            index ? `Fixed address ${index + 1}` : "Fixed address",
+            withNote(fixed.address, `Forwards ${fixed.targets.join(", ")}, on ${fixed.network}`),
+          ]),
+          [
+            "Backups",
+            schedule !== undefined &&
+              withNote(
+                SCHEDULES[schedule] ?? (schedule || "Not scheduled"),
+                isInherited ? scheduler : origin(SCHEDULE),
+              ),
+          ],
+          ...backups.map((row): Detail => [
+            row.target ? `Last backup to ${row.target}` : "Last backup",
+            withNote(
+              <>
+                <Badge>{row.status}</Badge> <Ago time={row.last_backup_at} />
+              </>,
+              explanationOf(row),
+            ),
+          ]),
+          ["Not in any backup", backups[0]?.uncovered.join("; ")],
+          ["Deletion", withNote(isTrue(config[LOCK]) && "Locked", origin(LOCK))],
+        ]}
+      />
+    </Panel>
+  );
+}
 
-function Resources({ instance, choices, mayEdit }: Props) {
-  const { config, expanded_config: expanded } = instance;
+const AUTOSTART: Config = { true: "Always", false: "Never" };
+const autostartOf = (keys: Config) => (keys["boot.autostart"] ? String(isTrue(keys["boot.autostart"])) : "");
+
+function Settings(props: Props) {
+  const { instance, state, choices, mayEdit } = props;
+  const config = instance.expanded_config;
+  const workload = settings.workloadOf(instance);
+  const origin = (key: string) => settings.originOf(instance, choices.profiles, "config", key);
+  const detail = (label: string, key: string, value: string): Detail => [label, withNote(value, origin(key))];
+  const restart = config[supervision.RESTART];
+  const probe = supervision.PROBES.map(supervision.probeKey).find((key) => config[key]) ?? "healthcheck";
+  // The values are often passwords, so only the form shows them.
+  const variables = settings.variableRows(config).map(({ name }) => name);
+  const actions = (
+    <Menu name="Edit settings" face={EDIT}>
+      <EditResources {...props} />
+      <EditSupervision {...props} />
+      {(workload !== "vm" || variables.length > 0) && <EditVariables {...props} />}
+    </Menu>
+  );
+  return (
+    <Panel title="Settings" icon={SlidersHorizontal} actions={mayEdit && actions}>
+      <Details
+        empty="No limits, restart policy, health check or variables are set."
+        items={[
+          detail("CPUs", "limits.cpu", config["limits.cpu"]),
+          detail("Memory limit", "limits.memory", settings.showSize(config["limits.memory"])),
+          detail("Starts with its host", "boot.autostart", AUTOSTART[autostartOf(config)]),
+          detail("Restarts", supervision.RESTART, restart && supervision.describeRestart(restart)),
+          detail(
+            "Health check",
+            probe,
+            supervision.describeCheck(config) || (state?.health ? "That of its image" : ""),
+          ),
+          ["Variables", variables.length > 0 && <code>{variables.join(", ")}</code>],
+        ]}
+      />
+    </Panel>
+  );
+}
+
+function EditResources({ instance }: Props) {
+  const { config } = instance;
   const isVm = settings.workloadOf(instance) === "vm";
-  const fact = (key: string, value: string) =>
-    withOrigin(value, settings.originOf(instance, choices.profiles, "config", key));
-  const autostart = (keys: Config) => (keys["boot.autostart"] ? String(isTrue(keys["boot.autostart"])) : "");
   const help = "If empty, that of its profiles applies, or the default";
-  const edit = (
+  return (
     <DialogAction
-      label="Edit"
-      name="Edit resources"
+      label="Resources"
+      icon={Cpu}
       submit="Save"
       title={`Resources of ${instance.name}`}
       done="Saved"
@@ -177,30 +220,63 @@ function Resources({ instance, choices, mayEdit }: Props) {
       <Select
         label="Start with its host"
         name="boot.autostart"
-        defaultValue={autostart(config)}
-        options={[
-          ["", "As its profiles say, or if it was running"],
-          ["true", AUTOSTART.true],
-          ["false", AUTOSTART.false],
-        ]}
+        defaultValue={autostartOf(config)}
+        options={[["", "As its profiles say, or if it was running"], ...Object.entries(AUTOSTART)]}
       />
     </DialogAction>
   );
+}
+
+function EditSupervision({ instance, choices }: Props) {
+  const inherited = settings.inheritedConfig(choices.profiles, instance.profiles);
   return (
-    <Section title="Resources" actions={mayEdit && edit}>
-      <Facts
-        items={[
-          ["CPUs", fact("limits.cpu", expanded["limits.cpu"] ?? (isVm ? "1" : "No limit"))],
-          [
-            "Memory",
-            fact("limits.memory", settings.showSize(expanded["limits.memory"]) || (isVm ? "1 GiB" : "No limit")),
-          ],
-          ["Starts with its host", fact("boot.autostart", AUTOSTART[autostart(expanded)])],
-        ]}
-      />
-    </Section>
+    <DialogAction
+      label="Restarts and health check"
+      icon={HeartPulse}
+      submit="Save"
+      title={`Restarts and health check of ${instance.name}`}
+      done="Saved"
+      run={(values) => patch(instance, { config: supervision.supervisionKeys(held(values), inherited) })}
+    >
+      <Held initial={supervision.supervisionOf(instance.config)}>
+        {(row, set) => (
+          <fields.SupervisionFields
+            row={row}
+            change={(more) => set({ ...row, ...more })}
+            workload={settings.workloadOf(instance)}
+            inherited={inherited}
+          />
+        )}
+      </Held>
+    </DialogAction>
   );
 }
+
+function EditVariables({ instance }: Props) {
+  const save = async (values: Values) =>
+    patch(instance, { config: settings.variableKeys(held(values), settings.workloadOf(instance), instance.config) });
+  return (
+    <DialogAction
+      label="Variables"
+      icon={Variable}
+      submit="Save"
+      title={`Variables of ${instance.name}`}
+      done="Saved"
+      run={save}
+    >
+      <Held initial={settings.variableRows(instance.config)}>
+        {(own, set) => (
+          <fields.RowList noun="variable" rows={own} blank={fields.BLANK_VARIABLE} onChange={set}>
+            {(props) => <fields.VariableFields {...props} />}
+          </fields.RowList>
+        )}
+      </Held>
+      <small>Running programs get them at their next start.</small>
+    </DialogAction>
+  );
+}
+
+const REMOVAL_ICONS = { Eject: Disc3, Detach: Unplug, Remove: Trash2 };
 
 /** A button that takes a device away. One of a profile is masked instead. */
 function RemoveDevice({
@@ -210,7 +286,7 @@ function RemoveDevice({
   label,
   what,
   children,
-}: Props & Record<"name" | "label" | "what" | "children", string>) {
+}: Props & Record<"name" | "what" | "children", string> & { label: keyof typeof REMOVAL_ICONS }) {
   const isInherited =
     !Object.hasOwn(instance.devices, name) ||
     choices.profiles.some((one) => instance.profiles.includes(one.name) && Object.hasOwn(one.devices, name));
@@ -218,6 +294,7 @@ function RemoveDevice({
     <DialogAction
       label={label}
       name={`${label} ${what}`}
+      icon={REMOVAL_ICONS[label]}
       kind="danger"
       title={`${label} ${what}?`}
       run={() =>
@@ -229,6 +306,7 @@ function RemoveDevice({
   );
 }
 
+const notes = (...texts: string[]) => texts.filter(Boolean).map((text) => <div key={text}>{text}</div>);
 const originText = ({ instance, choices }: Props, name: string) =>
   settings.originOf(instance, choices.profiles, "devices", name);
 
@@ -266,12 +344,19 @@ function Storage(props: Props) {
     const volume = volumeOf(device);
     const isIso = volume?.content_type === "iso";
     const what = name === rootName ? "the root disk" : (volume?.name ?? name);
+    // The installer starts again until it is ejected, so that is not hidden in a menu.
+    if (isIso)
+      return (
+        <RemoveDevice {...props} name={name} label="Eject" what={what}>
+          Its data is kept.
+        </RemoveDevice>
+      );
     return (
-      <>
-        {(name === rootName || (volume && !isIso && may("edit", "storage_volumes"))) && (
+      <Menu name={`Actions for ${what}`}>
+        {(name === rootName || (volume && may("edit", "storage_volumes"))) && (
           <DialogAction
             label="Resize"
-            name={`Resize ${what}`}
+            icon={Scaling}
             title={`Resize ${what}`}
             done={`Resized ${what}`}
             run={({ text }) => resize(row, text("size"))}
@@ -279,33 +364,30 @@ function Storage(props: Props) {
             <fields.SizeInput label="Size" name="size" initial={sizeOf(device)} placeholder="Default" />
           </DialogAction>
         )}
-        {name !== rootName && (
-          <RemoveDevice {...props} name={name} label={isIso ? "Eject" : "Detach"} what={what}>
+        {name === rootName ? (
+          <ChangePool instance={instance} pools={choices.pools.filter((pool) => pool !== root.pool)} />
+        ) : (
+          <RemoveDevice {...props} name={name} label="Detach" what={what}>
             {device.source === "tmpfs:" ? "Its files are lost." : "Its data is kept."}
           </RemoveDevice>
         )}
-      </>
+      </Menu>
     );
   };
-  const buttons = (
-    <>
-      <ChangePool instance={instance} pools={choices.pools.filter((name) => name !== root.pool)} />
-      {may("view", "storage_volumes") && (
-        <DialogAction label="Add volume" submit="Add" title={`Add a volume to ${instance.name}`} run={attach}>
-          <Held initial={fields.BLANK_VOLUME}>
-            {(row, set) => (
-              <fields.VolumeFields
-                row={row}
-                change={(more) => set({ ...row, ...more })}
-                site={site}
-                pools={choices.pools}
-              />
-            )}
-          </Held>
-          <small>A volume that does not exist yet is created. It outlasts the instance.</small>
-        </DialogAction>
-      )}
-    </>
+  const add = may("view", "storage_volumes") && (
+    <DialogAction label="Add volume" icon={Plus} submit="Add" title={`Add a volume to ${instance.name}`} run={attach}>
+      <Held initial={fields.BLANK_VOLUME}>
+        {(row, set) => (
+          <fields.VolumeFields
+            row={row}
+            change={(more) => set({ ...row, ...more })}
+            site={site}
+            pools={choices.pools}
+          />
+        )}
+      </Held>
+      <small>A volume that does not exist yet is created. It outlasts the instance.</small>
+    </DialogAction>
   );
   const source = ([name, device]: Device) => {
     const volume = volumeOf(device);
@@ -318,204 +400,152 @@ function Storage(props: Props) {
     const { usage = 0, total = 0, measured_at } = state?.disk?.[name] ?? {};
     const limit = settings.showSize(sizeOf(device)) || (total > 0 ? format.bytes(total) : "");
     if (usage > 0) return `${format.bytes(usage)} ${limit ? `of ${limit}` : "used"}${format.estimateAge(measured_at)}`;
-    return limit || (device.pool && (name === rootName || volumeOf(device)) ? "The pool's default" : "");
+    return limit;
   };
+  const disks = devicesOf(instance, "disk").sort(([a], [b]) => Number(b === rootName) - Number(a === rootName));
   return (
-    <Section title="Storage" actions={mayEdit && buttons}>
-      <Table<Device>
-        label="disks"
-        rows={devicesOf(instance, "disk").sort(([a], [b]) => Number(b === rootName) - Number(a === rootName))}
-        id={([name]) => name}
-        empty={<p className="muted">It has no disks.</p>}
-        columns={[
-          { title: "Disk", render: (row) => withOrigin(placeOf(row), originText(props, row[0])) },
-          { title: "Stored in", render: source },
-          { title: "Size", render: size },
-        ]}
-        actions={mayEdit ? actions : undefined}
+    <Panel title="Storage" icon={Database} actions={mayEdit && add}>
+      <Details
+        empty="It has no disks."
+        items={disks.map((row) => [
+          placeOf(row),
+          withNote(source(row), notes(size(row), originText(props, row[0]))),
+          mayEdit && actions(row),
+        ])}
       />
-    </Section>
+    </Panel>
   );
 }
 
-function Addresses(props: Props) {
-  const { instance, state, choices, mayEdit } = props;
-  const nics = devicesOf(instance, "nic");
-  const addresses = ([name, nic]: Device) => {
-    const hwaddr = nic.hwaddr ?? instance.config[`volatile.${name}.hwaddr`];
-    const live = Object.values(state?.network ?? {}).find((one) => one.hwaddr === hwaddr)?.addresses ?? [];
-    const fixed = [nic["ipv4.address"], nic["ipv6.address"]].filter(Boolean);
-    const all = new Set([...fixed, ...live.filter((one) => one.scope === "global").map((one) => one.address)]);
-    if (!all.size) return <span className="muted">None at present</span>;
-    return [...all].map((one) => <div key={one}>{fixed.includes(one) ? `${one} (static)` : one}</div>);
-  };
-  const edit = ([name, nic]: Device, label: string) => {
-    const current = settings.networkOf(nic) ?? nic.nictype;
-    const kept: [string, string][] = current ? [["", current]] : [];
-    const save = ({ text }: Values) =>
-      patch(instance, { devices: { [name]: settings.changedNic(nic, text("network"), text("address")) } });
-    return (
-      <DialogAction
-        label={label}
-        name={`${label} ${name}`}
-        submit="Save"
-        title={`Network of ${name}`}
-        done="Saved"
-        run={save}
-      >
-        <Select
-          label="Network"
-          name="network"
-          options={[...kept, ...choices.networks.filter((one) => one !== current)]}
-        />
-        <Input
-          label="Static IPv4 address"
-          name="address"
-          defaultValue={nic["ipv4.address"]}
-          help="If empty, the network assigns one. A change interrupts its connections"
-        />
-      </DialogAction>
-    );
-  };
-  const first: Device = [settings.freeName("eth0", Object.keys(instance.expanded_devices)), {}];
-  return (
-    <Section
-      title="Addresses"
-      actions={mayEdit && !nics.length && choices.networks.length > 0 && edit(first, "Connect")}
-    >
-      <Table<Device>
-        label="network interfaces"
-        rows={nics}
-        id={([name]) => name}
-        empty={<p className="muted">It is on no network.</p>}
-        columns={[
-          { title: "Interface", render: ([name]) => withOrigin(name, originText(props, name)) },
-          { title: "Network", render: ([, nic]) => settings.networkOf(nic) ?? nic.nictype },
-          { title: "Addresses", render: addresses },
-        ]}
-        actions={mayEdit ? (row) => edit(row, "Edit") : undefined}
-      />
-    </Section>
-  );
-}
-
-function Ports(props: Props) {
+/** The network interfaces and the ports that are published on the host. */
+function Connections(props: Props) {
   const { instance, choices, mayEdit } = props;
-  const workload = settings.workloadOf(instance);
-  const form = (initial: settings.PortRow) => (
-    <>
-      <Held initial={initial}>
-        {(row, set) => (
-          <fields.PortFields row={row} change={(more) => set({ ...row, ...more })} isVm={workload === "vm"} />
-        )}
-      </Held>
-      {workload === "vm" && <small>A virtual machine first needs a static address on a bridge.</small>}
-    </>
-  );
+  const nics = devicesOf(instance, "nic");
+  const first: Device = [settings.freeName("eth0", Object.keys(instance.expanded_devices)), {}];
   const add = async (values: Values) =>
     patch(instance, {
-      devices: settings.named([settings.portDevice(held(values), workload)], instance.expanded_devices),
+      devices: settings.named(
+        [settings.portDevice(held(values), settings.workloadOf(instance))],
+        instance.expanded_devices,
+      ),
     });
-  const change = async ([name, old]: Device, values: Values) => {
+  const actions = (
+    <>
+      {!nics.length && choices.networks.length > 0 && <EditNic {...props} nic={first} />}
+      {settings.permits(choices.restrictions, "devices.proxy") && (
+        <DialogAction label="Add port" icon={Plus} submit="Add" title={`Publish a port of ${instance.name}`} run={add}>
+          <PortForm instance={instance} initial={fields.BLANK_PORT} />
+        </DialogAction>
+      )}
+    </>
+  );
+  return (
+    <Panel title="Network" icon={Network} actions={mayEdit && actions}>
+      <Details
+        empty="It is on no network."
+        items={[
+          ...nics.map((nic) => nicDetail(props, nic)),
+          ...devicesOf(instance, "proxy").map((proxy) => portDetail(props, proxy)),
+        ]}
+      />
+    </Panel>
+  );
+}
+
+function nicDetail(props: Props, [name, nic]: Device): Detail {
+  const { instance, state, mayEdit } = props;
+  const hwaddr = nic.hwaddr ?? instance.config[`volatile.${name}.hwaddr`];
+  const live = Object.values(state?.network ?? {}).find((found) => found.hwaddr === hwaddr)?.addresses ?? [];
+  const fixed = [nic["ipv4.address"], nic["ipv6.address"]].filter(Boolean);
+  const all = new Set([...fixed, ...live.filter(({ scope }) => scope === "global").map(({ address }) => address)]);
+  const addresses = [...all].map((address) => (
+    <div key={address}>{fixed.includes(address) ? `${address} (static)` : address}</div>
+  ));
+  return [
+    name,
+    withNote(
+      all.size ? addresses : <span className="muted">No address at present</span>,
+      notes(`On ${settings.networkOf(nic) ?? `a ${nic.nictype} link`}`, originText(props, name)),
+    ),
+    mayEdit && (
+      <Menu name={`Actions for ${name}`}>
+        <EditNic {...props} nic={[name, nic]} />
+      </Menu>
+    ),
+  ];
+}
+
+/** Changes a NIC, or adds it if it has no keys yet. */
+function EditNic({ instance, choices, nic: [name, nic] }: Props & { nic: Device }) {
+  const current = settings.networkOf(nic) ?? nic.nictype;
+  const kept: [string, string][] = current ? [["", current]] : [];
+  const save = ({ text }: Values) =>
+    patch(instance, { devices: { [name]: settings.changedNic(nic, text("network"), text("address")) } });
+  return (
+    <DialogAction
+      label={current ? "Edit" : "Connect"}
+      icon={current ? Pencil : Plus}
+      submit="Save"
+      title={`Network of ${name}`}
+      done="Saved"
+      run={save}
+    >
+      <Select
+        label="Network"
+        name="network"
+        options={[...kept, ...choices.networks.filter(([network]) => !settings.isConnected(nic, network))]}
+      />
+      <Input
+        label="Static IPv4 address"
+        name="address"
+        defaultValue={nic["ipv4.address"]}
+        help="If empty, the network assigns one. A change interrupts its connections"
+      />
+    </DialogAction>
+  );
+}
+
+function PortForm({ instance, initial }: { instance: Instance; initial: settings.PortRow }) {
+  const isVm = settings.workloadOf(instance) === "vm";
+  return (
+    <>
+      <Held initial={initial}>
+        {(row, set) => <fields.PortFields row={row} change={(more) => set({ ...row, ...more })} isVm={isVm} />}
+      </Held>
+      {isVm && <small>A virtual machine first needs a static address on a bridge.</small>}
+    </>
+  );
+}
+
+function portDetail(props: Props, [name, old]: Device): Detail {
+  const { instance, mayEdit } = props;
+  const port = settings.portRow(old);
+  const what = port ? `port ${port.host}/${port.protocol}` : name;
+  const change = async (values: Values) => {
     const row = held<settings.PortRow>(values);
-    const { listen, keep_source } = settings.portDevice(row, workload);
+    const { listen, keep_source } = settings.portDevice(row, settings.workloadOf(instance));
     const connect = old.connect.replace(/^\w+/, row.protocol).replace(/[^:]+$/, row.port.trim());
     const device: Config = { ...old, listen, connect };
     if (!keep_source && listen !== old.listen) delete device.keep_source; // The new address cannot have it.
     await patch(instance, { devices: { [name]: device } });
   };
-  const outside = ([, device]: Device) => {
-    const row = settings.portRow(device);
-    return row ? `${row.host}/${row.protocol} on ${row.address || "all addresses"}` : device.listen;
-  };
-  const actions = ([name, device]: Device) => {
-    const row = settings.portRow(device);
-    const what = row ? `port ${row.host}/${row.protocol}` : name;
-    return (
-      <>
-        {row && (
-          <DialogAction
-            label="Edit"
-            name={`Edit ${what}`}
-            submit="Save"
-            title={`Edit ${what}`}
-            run={(values) => change([name, device], values)}
-          >
-            {form(row)}
-          </DialogAction>
-        )}
-        <RemoveDevice {...props} name={name} label="Remove" what={what}>
-          The service can then no longer be reached there.
-        </RemoveDevice>
-      </>
-    );
-  };
-  const isPermitted = settings.permits(choices.restrictions, "devices.proxy");
-  const fixed = endpointsOf(instance)
-    .filter(({ type }) => type === "fixed")
-    .map(({ text }) => text);
-  const withoutProxies = fixed.length
-    ? `Published on a fixed address: ${fixed.join(", ")}.`
-    : isPermitted
-      ? "No port is published on the host."
-      : "This project may not publish ports.";
-  const button = (
-    <DialogAction label="Add port" submit="Add" title={`Publish a port of ${instance.name}`} run={add}>
-      {form(fields.BLANK_PORT)}
-    </DialogAction>
-  );
-  return (
-    <Section title="Published ports" actions={mayEdit && isPermitted && button}>
-      <Table<Device>
-        label="published ports"
-        rows={devicesOf(instance, "proxy")}
-        id={([name]) => name}
-        empty={<p className="muted">{withoutProxies}</p>}
-        columns={[
-          { title: "On the host", render: (row) => withOrigin(outside(row), originText(props, row[0])) },
-          { title: "Inside", render: ([, device]) => settings.portRow(device)?.port ?? device.connect },
-        ]}
-        actions={mayEdit ? actions : undefined}
-      />
-    </Section>
-  );
-}
-
-function Environment({ instance, choices, mayEdit }: Props) {
-  const workload = settings.workloadOf(instance);
-  const rows = settings.variableRows(instance.expanded_config);
-  if (workload !== "application" && !rows.length) return null;
-  const save = async (values: Values) =>
-    patch(instance, { config: settings.variableKeys(held(values), workload, instance.config) });
-  const edit = (
-    <DialogAction
-      label="Edit"
-      name="Edit variables"
-      submit="Save"
-      title={`Variables of ${instance.name}`}
-      done="Saved"
-      run={save}
-    >
-      <Held initial={settings.variableRows(instance.config)}>
-        {(own, set) => (
-          <fields.RowList noun="variable" rows={own} blank={fields.BLANK_VARIABLE} onChange={set}>
-            {(props) => <fields.VariableFields {...props} />}
-          </fields.RowList>
-        )}
-      </Held>
-      <small>Running programs get them at their next start.</small>
-    </DialogAction>
-  );
-  const origin = ({ name, value }: settings.VariableRow) =>
-    settings.originOf(instance, choices.profiles, "config", value ? `environment.${name}` : "oci.empty_variables");
-  // The values are often passwords, so only the form shows them.
-  return (
-    <Section title="Variables" actions={mayEdit && edit}>
-      {rows.length ? (
-        <Facts items={rows.map((row) => [row.name, <small key="origin">{origin(row)}</small>])} />
-      ) : (
-        <p className="muted">Only those of its image.</p>
+  const actions = (
+    <Menu name={`Actions for ${what}`}>
+      {port && (
+        <DialogAction label="Edit" icon={Pencil} submit="Save" title={`Edit ${what}`} run={change}>
+          <PortForm instance={instance} initial={port} />
+        </DialogAction>
       )}
-    </Section>
+      <RemoveDevice {...props} name={name} label="Remove" what={what}>
+        The service can then no longer be reached there.
+      </RemoveDevice>
+    </Menu>
   );
+  const origin = originText(props, name);
+  if (!port) return [name, withNote(`${old.listen} → ${old.connect}`, origin), mayEdit && actions];
+  return [
+    `Port ${port.host}/${port.protocol}${port.address && ` on ${port.address}`}`,
+    withNote(`To port ${port.port} inside`, origin),
+    mayEdit && actions,
+  ];
 }

@@ -1,6 +1,7 @@
 /** The dialogs that protect and unprotect an instance, and that change its backup schedule and its deletion lock. */
 
 import { useQuery } from "@tanstack/react-query";
+import { CalendarClock, MapPin, ShieldCheck, ShieldOff } from "lucide-react";
 import type { ReactNode } from "react";
 import { Link } from "react-router-dom";
 import { call, get, query, wait } from "../api/client";
@@ -96,6 +97,7 @@ export function Protect({ instance }: { instance: Identity }) {
   return (
     <DialogAction
       label="Protect"
+      icon={ShieldCheck}
       name={`Protect ${name}`}
       title={`Protect ${name}`}
       done={`Saved the protection of ${name}`}
@@ -155,6 +157,7 @@ export function AddFixedAddress({ instance, now }: { instance: Identity; now: Gr
   return (
     <DialogAction
       label="Add fixed address"
+      icon={MapPin}
       submit="Add"
       title={`Add a fixed address to ${instance.name}`}
       done={`Added the fixed address of ${instance.name}`}
@@ -176,6 +179,7 @@ export function Unprotect({ instance, now }: { instance: Identity; now: GroupPro
   return (
     <DialogAction
       label="Unprotect"
+      icon={ShieldOff}
       name={`Unprotect ${name}`}
       title={`Unprotect ${name}`}
       done={`Switched off the failover of ${name}`}
@@ -202,8 +206,8 @@ export function BackupsAndLock({ instance, group }: { instance: Instance; group:
     });
   return (
     <DialogAction
-      label="Edit"
-      name="Edit backup schedule and deletion lock"
+      label="Backup schedule and deletion lock"
+      icon={CalendarClock}
       submit="Save"
       title={`Backup schedule and deletion lock of ${instance.name}`}
       done={`Saved the settings of ${instance.name}`}
