@@ -21,6 +21,8 @@ const PAGE_LINES = 1000;
 /** Within this distance of its end, in pixels, a log counts as scrolled to the end. */
 const END_MARGIN = 8;
 const SOURCE_COLOURS = 4;
+const LOADING = "Loading…";
+const EMPTY = "This log is empty.";
 
 interface Feed {
   earlier?: Output["earlier"];
@@ -50,7 +52,7 @@ function useOutput(project: string, names: string[]) {
             part = (await get<Output>(query(url, { project, cursor }), aborter.signal)).data;
             output += part.output;
             cursor = part.cursor;
-            // The rotated file can be short, so the first read goes on until nothing is left.
+            // The rotated file can be short, so even a short first part may not be the last.
           } while (part.output.length > LONG_PART || (part.output && part.output === output));
           feed = { earlier: part.earlier };
         } catch (error) {
@@ -112,7 +114,7 @@ export function LogView({ instances, tools }: Props) {
     <Log
       lines={selected}
       sources={names.length > 1 ? names : undefined}
-      isLoading={feeds.size < names.length}
+      empty={feeds.size < names.length ? LOADING : errors.length ? "" : EMPTY}
       isLive
       tools={
         <>
@@ -138,7 +140,7 @@ export function LogFile({ url, tools }: { url: string; tools?: ReactNode }) {
   return (
     <Log
       lines={file.data ?? []}
-      isLoading={file.isPending}
+      empty={file.isPending ? LOADING : file.error ? "" : EMPTY}
       tools={
         <>
           {tools}
@@ -158,7 +160,8 @@ interface LogProps {
   lines: Line[];
   /** The names to show before the lines. */
   sources?: string[];
-  isLoading: boolean;
+  /** What to say while there are no lines. */
+  empty: string;
   /** Lines arrive by themselves. */
   isLive?: boolean;
   tools: ReactNode;
@@ -166,7 +169,7 @@ interface LogProps {
   children: ReactNode;
 }
 
-function Log({ lines, sources, isLoading, isLive, tools, children }: LogProps) {
+function Log({ lines, sources, empty, isLive, tools, children }: LogProps) {
   const [search, setSearch] = useState("");
   const [limit, setLimit] = useState(PAGE_LINES);
   /** While the log is paused, the ID of its last line. Later lines are held back, so that the text stands still. */
@@ -198,7 +201,7 @@ function Log({ lines, sources, isLoading, isLive, tools, children }: LogProps) {
     isLive && (isPaused ? "Paused" : "Following"),
     end < found.length && format.count(found.length - end, "new line"),
   ];
-  const nothing = isLoading ? "Loading…" : lines.length ? `No line contains "${search}".` : "This log is empty.";
+  const nothing = pattern && lines.length ? `No line contains "${search}".` : empty;
   return (
     <div className="stack log-view">
       <div className="row">

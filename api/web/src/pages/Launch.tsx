@@ -371,9 +371,10 @@ function Form({ images }: { images: Image[] }) {
       </fieldset>
       <div className="card stack outcome">
         <div className="summary">
-          <h2>{draft.name || "New instance"}</h2>
+          <h2>Summary</h2>
           <Details
             items={[
+              ["Name", draft.name],
               ["Type", !isComplete(source) && WORKLOADS[workload]],
               ["Source", sourceLabel(source)],
               ["Member", isClustered && (draft.target || "Automatic")],

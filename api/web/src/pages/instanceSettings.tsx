@@ -15,7 +15,7 @@ import {
   Unplug,
   Variable,
 } from "lucide-react";
-import { type ReactNode, useState } from "react";
+import { Fragment, type ReactNode, useState } from "react";
 import { Link } from "react-router-dom";
 import { call, path } from "../api/client";
 import { createVolume, removeDevices, urlOf, withUndo } from "../api/steps";
@@ -399,7 +399,9 @@ function Storage(props: Props) {
   const size = ([name, device]: Device) => {
     const { usage = 0, total = 0, measured_at } = state?.disk?.[name] ?? {};
     const limit = settings.showSize(sizeOf(device)) || (total > 0 ? format.bytes(total) : "");
-    if (usage > 0) return `${format.bytes(usage)} ${limit ? `of ${limit}` : "used"}${format.estimateAge(measured_at)}`;
+    // The top of the page has the usage of the root disk.
+    if (usage > 0 && name !== rootName)
+      return `${format.bytes(usage)} ${limit ? `of ${limit}` : "used"}${format.estimateAge(measured_at)}`;
     return limit;
   };
   const disks = devicesOf(instance, "disk").sort(([a], [b]) => Number(b === rootName) - Number(a === rootName));
@@ -459,7 +461,16 @@ function nicDetail(props: Props, [name, nic]: Device): Detail {
   const fixed = [nic["ipv4.address"], nic["ipv6.address"]].filter(Boolean);
   const all = new Set([...fixed, ...live.filter(({ scope }) => scope === "global").map(({ address }) => address)]);
   const addresses = [...all].map((address) => (
-    <div key={address}>{fixed.includes(address) ? `${address} (static)` : address}</div>
+    <div key={address}>
+      {/* An IPv6 address wraps only after a colon. */}
+      {address.split(/(?<=:)/).map((group, index) => (
+        <Fragment key={index}>
+          {group}
+          <wbr />
+        </Fragment>
+      ))}
+      {fixed.includes(address) && " (static)"}
+    </div>
   ));
   return [
     name,
