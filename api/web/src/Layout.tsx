@@ -17,16 +17,18 @@ import { closeShell, closeShells, useShells } from "./components/shells";
 import { ScopeContext, useParameter, useScope } from "./context";
 import { helpFor, manualLink } from "./manual";
 import { entryOf, mayOpen, menuOf } from "./menu";
-import { Cluster, MemberSettings } from "./pages/Cluster";
+import { Cluster } from "./pages/Cluster";
 import { History } from "./pages/History";
 import { Home } from "./pages/Home";
 import { ImageDetail, Images } from "./pages/Images";
 import { Instance } from "./pages/Instance";
 import { Instances } from "./pages/Instances";
 import { Launch } from "./pages/Launch";
+import { MemberPage } from "./pages/Member";
 import { Operations, OperationsDrawer } from "./pages/Operations";
 import { Risks } from "./pages/Risks";
 import { Settings } from "./pages/Settings";
+import { Stack } from "./pages/Stack";
 import { Trash } from "./pages/Trash";
 import { AccessPage } from "./pages/access";
 import { BackupTargetDetail, BackupTargets } from "./pages/backupTargets";
@@ -54,10 +56,11 @@ const Manual = lazy(() => import("./pages/Manual"));
 const ROUTES: Record<string, ReactNode> = {
   home: <Home />,
   cluster: <Cluster />,
-  "cluster/:name": <MemberSettings />,
+  "cluster/:name/*": <MemberPage />,
   risks: <Risks />,
   instances: <Instances />,
   "instances/:name/*": <Instance />,
+  "stacks/:name/*": <Stack />,
   launch: <Launch />,
   images: <Images />,
   "images/:name/*": <ImageDetail />,

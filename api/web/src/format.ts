@@ -35,6 +35,29 @@ export function estimateAge(measuredAt: string | null | undefined): string {
   return measuredAt ? ` (${duration((Date.now() - Date.parse(measuredAt)) / 1000)} ago)` : "";
 }
 
+const UNITS: Record<string, string> = {
+  S: "second",
+  M: "minute",
+  H: "hour",
+  d: "day",
+  w: "week",
+  m: "month",
+  y: "year",
+};
+
+/** Spell out a period of the API, such as "1w 2d". */
+export function period(text: string): string {
+  return text.replace(/\b(\d+)([SMHdwmy])\b/g, (_, number, unit) => count(Number(number), UNITS[unit]));
+}
+
+/** Put a schedule into words. A cron expression goes by the server's clock, and only a daily one is spelled out. */
+export function schedule(text: string): string {
+  if (!text) return "Not scheduled";
+  if (/^@\w+$/.test(text)) return text[1].toUpperCase() + text.slice(2);
+  const [, minute, hour] = text.match(/^(\d+) (\d+) \* \* \*$/) ?? [];
+  return hour ? `Daily at ${hour}:${minute.padStart(2, "0")}, server time` : `On the cron schedule ${text}`;
+}
+
 export function count(number: number, noun: string): string {
   return `${number} ${noun}${number === 1 ? "" : "s"}`;
 }

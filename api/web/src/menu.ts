@@ -13,6 +13,7 @@ const AUDIENCE: Record<string, (rights: Rights) => boolean> = {
   cluster: ({ onServer }) => onServer("can_view_resources") || onServer("can_view_warnings"),
   risks: ({ onServer }) => onServer("can_view_warnings"),
   instances: seesProject,
+  stacks: seesProject,
   launch: ({ may }) => may("create", "instances"),
   images: ({ may }) => may("view", "images"),
   profiles: ({ may }) => may("view", "profiles"),
@@ -63,7 +64,9 @@ const GROUPS: [LucideIcon, Record<string, string>][] = [
   [Settings, { settings: "Settings", notifications: "Notifications" }],
 ];
 /** The entries for the pages that have none of their own. */
-const PARENTS = new Map(Object.entries({ launch: "instances", identities: "access", groups: "access" }));
+const PARENTS = new Map(
+  Object.entries({ launch: "instances", stacks: "instances", identities: "access", groups: "access" }),
+);
 
 export const entryOf = (section: string) => PARENTS.get(section) ?? section;
 

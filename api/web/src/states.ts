@@ -65,3 +65,9 @@ export function toneOf(state: string): Tone {
   const word = wordFor(state);
   return (["good", "warn", "bad"] as const).find((tone) => TONES[tone].includes(word)) ?? "neutral";
 }
+
+/** Return the first row whose status has the most alarming colour. */
+export function worstOf<T extends { status: string }>(rows: T[]): T {
+  const rank = (row: T) => ["bad", "warn", "neutral", "good"].indexOf(toneOf(row.status));
+  return rows.toSorted((a, b) => rank(a) - rank(b))[0];
+}

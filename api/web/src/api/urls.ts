@@ -60,6 +60,7 @@ export const providerGroups = collection("/1.0/auth/identity-provider-groups");
 export const grants = { all: "/1.0/auth/grants", revoke: "/1.0/auth/grants/revoke", roles: "/1.0/auth/roles" };
 export const oidc = { login: "/oidc/login", callback: "/oidc/callback" };
 export const members = collection("/1.0/cluster/members", "state", "evacuation", "removal", "usage-history");
+export const memberGroups = collection("/1.0/cluster/groups");
 export const operations = collection("/1.0/operations", "websocket");
 export const trash = collection("/1.0/trash");
 export const warnings = collection("/1.0/warnings");

@@ -19,6 +19,8 @@ interface Props {
   entity?: string;
   /** The fields that the form shows. By default, all. */
   only?: string[];
+  /** Puts the keys into a view of their own, because `children` has fields for the common ones. */
+  keysApart?: boolean;
   /** Shows the object without letting the user change it. */
   readOnly?: boolean;
   /** The form for the other fields. */
@@ -90,13 +92,14 @@ function Form({
   fields,
   entity,
   only = fields,
+  keysApart,
   children,
   current,
   pick,
 }: Props & { current: Fetched<Editable>; pick: (data: Editable) => Editable }) {
   // Until the user changes something, the form follows the server.
   const [draft, setDraft] = useState<{ base: Fetched<Editable>; value: Editable; yaml?: string }>();
-  const [isYaml, setIsYaml] = useState(false);
+  const [view, setView] = useState("Form");
   const [conflict, setConflict] = useState<{ before: Editable; after: Editable }>();
   const [syntaxError, setSyntaxError] = useState("");
   const request = useRequest();
@@ -109,10 +112,11 @@ function Form({
     setSyntaxError("");
   };
 
-  const showForm = () => {
+  const show = (wanted: string) => {
+    if (wanted === "YAML") return setView(wanted);
     try {
       if (draft) setDraft({ base, value: read() });
-      setIsYaml(false);
+      setView(wanted);
       setSyntaxError("");
     } catch (error) {
       setSyntaxError(messageOf(error));
@@ -141,18 +145,22 @@ function Form({
     void request.run(save);
   };
 
+  const keys = entity && only.includes("config") && (
+    <KeysForm entity={entity} config={value.config ?? {}} onChange={(config) => change({ config })} />
+  );
   return (
     <form className="editor stack" onSubmit={onSubmit}>
       {draft && <AskBeforeLeaving />}
       <div className="segments" role="group" aria-label="Editor">
-        <button type="button" aria-pressed={!isYaml} onClick={showForm}>
-          Form
-        </button>
-        <button type="button" aria-pressed={isYaml} onClick={() => setIsYaml(true)}>
-          YAML
-        </button>
+        {["Form", ...(keysApart ? ["Keys"] : []), "YAML"].map((name) => (
+          <button key={name} type="button" aria-pressed={view === name} onClick={() => show(name)}>
+            {name}
+          </button>
+        ))}
       </div>
-      {isYaml ? (
+      {view === "Keys" ? (
+        keys
+      ) : view === "YAML" ? (
         <TextArea
           label="YAML"
           rows={22}
@@ -169,10 +177,10 @@ function Form({
             />
           )}
           {children?.(value, change)}
-          {entity && only.includes("config") && (
+          {keys && !keysApart && (
             <>
               <h2>Configuration</h2>
-              <KeysForm entity={entity} config={value.config ?? {}} onChange={(config) => change({ config })} />
+              {keys}
             </>
           )}
           {only.includes("devices") && (

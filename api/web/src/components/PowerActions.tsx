@@ -50,12 +50,15 @@ interface Props {
   /** Leave out Delete. */
   keeps?: boolean;
   onDeleted?: () => void;
+  /** Starts, stops or restarts the instances, if that must not happen for all of them at once. */
+  carryOut?: (action: string, instances: Instance[], force: boolean) => Promise<unknown>;
   /** Further items for the menu. */
   children?: ReactNode;
 }
 
 /** Start, restart, stop and delete one or more instances. Each action skips the instances to which it does not apply. */
-export function PowerActions({ instances, layout = "toolbar", subject, menuName, keeps, onDeleted, children }: Props) {
+export function PowerActions(props: Props) {
+  const { instances, layout = "toolbar", subject, menuName, keeps, onDeleted, children } = props;
   const { api, onInstance } = useScope();
   const operable = instances.filter(({ name }) => onInstance("can_update_state", name));
   const deletable = instances.filter(
@@ -72,6 +75,12 @@ export function PowerActions({ instances, layout = "toolbar", subject, menuName,
   });
   const change = ({ name }: Instance, action: string, force = false) =>
     call("PUT", api(urls.instances.state(name)), { action, force, timeout: SHUTDOWN_SECONDS });
+  const carryOut: NonNullable<Props["carryOut"]> =
+    props.carryOut ??
+    ((action, some, force) =>
+      forEach(some, (instance) =>
+        change(instance, action === "start" && instance.status === "Frozen" ? "unfreeze" : action, force),
+      ));
   const remove = async (instance: Instance) => {
     // The server would refuse only after the instance has been killed.
     if (isTrue(instance.expanded_config["security.protection.delete"]))
@@ -86,7 +95,7 @@ export function PowerActions({ instances, layout = "toolbar", subject, menuName,
       icon={label === "Stop" ? Square : RotateCw}
       title={`${label} ${describe(some)}?`}
       {...availability(some)}
-      run={({ flag }) => forEach(some, (instance) => change(instance, label.toLowerCase(), flag("force")))}
+      run={({ flag }) => carryOut(label.toLowerCase(), some, flag("force"))}
     >
       {names(some)}
       <Check name="force" label="Kill the processes instead of shutting down cleanly" />
@@ -98,9 +107,7 @@ export function PowerActions({ instances, layout = "toolbar", subject, menuName,
       icon={Play}
       kind={layout === "page" ? "primary" : undefined}
       {...availability(startable)}
-      run={() =>
-        forEach(startable, (instance) => change(instance, instance.status === "Frozen" ? "unfreeze" : "start"))
-      }
+      run={() => carryOut("start", startable, false)}
     />
   );
   const restart = shutdown("Restart", operable.filter(isActive));

@@ -15,6 +15,7 @@ import { nameOf, referenceOf } from "../pages/roles";
 import type { Kind } from "../rights";
 import { type Hit, find } from "../search";
 import { groupsOf } from "../settings";
+import { groupBy, stackKeyOf, stackLink } from "../stacks";
 import { Overlay } from "./actions";
 import { useKeys } from "./keys";
 
@@ -112,11 +113,20 @@ function useSources(): [Source[], boolean] {
     })),
   };
   const sources = [
-    source<Instance>("Instance", query(urls.instances.all, all), (row) => ({
-      name: row.name,
-      detail: details(row.project, scope.isClustered ? row.location : "", row.description),
-      to: query(path`/instances/${row.name}`, { project: row.project }),
-    })),
+    {
+      url: query(urls.instances.all, all),
+      hits: (rows: Instance[]): Hit[] => [
+        ...groupBy(rows, stackKeyOf).flatMap(([row]) =>
+          row.stack ? [{ kind: "Stack", name: row.stack, detail: row.project, to: stackLink(row) }] : [],
+        ),
+        ...rows.map((row) => ({
+          kind: "Instance",
+          name: row.name,
+          detail: details(row.project, scope.isClustered ? row.location : "", row.description),
+          to: query(path`/instances/${row.name}`, { project: row.project }),
+        })),
+      ],
+    },
     ...perProject<Volume>(
       "Volume",
       "storage_volumes",

@@ -5,6 +5,7 @@ import { Trash2, X } from "lucide-react";
 import { type FormEvent, type ReactNode, useEffect, useRef, useState, useSyncExternalStore } from "react";
 import { messageOf, refresh } from "../api/live";
 import { useRetention } from "../context";
+import { period } from "../format";
 import { OutsideMenu, Trigger, type TriggerProps } from "./Menu";
 import { Notice } from "./basics";
 
@@ -235,7 +236,7 @@ interface DeleteProps {
 export function TrashHint() {
   const retention = useRetention();
   if (retention === undefined) return "This cannot be undone, unless the server has a trash.";
-  return retention ? `This can be undone from the trash for up to ${retention}.` : "This cannot be undone.";
+  return retention ? `This can be undone from the trash for up to ${period(retention)}.` : "This cannot be undone.";
 }
 
 export function Delete({ noun, name, run, usesTrash, children }: DeleteProps) {

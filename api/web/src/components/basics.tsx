@@ -136,6 +136,20 @@ export function Ago({ time }: { time: string | null | undefined }) {
   );
 }
 
+/** Show a future time of the API as "in 3 hours", with the local date and time in a tooltip. */
+export function Until({ time }: { time: string | null | undefined }) {
+  const now = useNow(10);
+  if (!time || !format.time(time)) return null;
+  const seconds = (Date.parse(time) - now) / 1000;
+  return (
+    <Tooltip text={format.time(time)}>
+      <time dateTime={time} className="figure">
+        {seconds > 0 ? `in ${format.duration(seconds)}` : "due"}
+      </time>
+    </Tooltip>
+  );
+}
+
 /** Show the result of a request, or that it is loading or has failed. Data that was loaded earlier stays visible. */
 export function Load<T>({ from, children }: { from: Loaded<T>; children: (data: T) => ReactNode }) {
   if (hasStatus(from.error, 403)) return <Empty title="Not allowed">{from.error!.message}</Empty>;

@@ -1,55 +1,32 @@
-import { useEffect, useState } from "react";
-import { Link } from "react-router-dom";
+import { ArrowRightLeft, BellOff, CircleCheck, Network, Plus, Settings, ShieldOff, Trash2 } from "lucide-react";
+import { type ReactNode, useEffect, useState } from "react";
+import { Link, useNavigate } from "react-router-dom";
 import { call, path, query, start } from "../api/client";
 import { useApi, useLive } from "../api/live";
-import type {
-  Config,
-  FailoverStatus,
-  Member,
-  MemberRemoval,
-  MemberState,
-  Operation,
-  Server,
-  Warning,
-} from "../api/types";
+import type { Config, FailoverStatus, Member, MemberRemoval, Operation, Server, Warning } from "../api/types";
 import * as urls from "../api/urls";
-import { Editor } from "../components/Editor";
+import { MemberCard, USAGE_SECONDS, useMemberStatus } from "../components/MemberCard";
+import { Menu, Trigger } from "../components/Menu";
 import { Table } from "../components/Table";
 import { UsageCharts } from "../components/UsageCharts";
 import { Action, DialogAction, type Values } from "../components/actions";
-import {
-  Badge,
-  Check,
-  Copyable,
-  Empty,
-  Input,
-  ListInput,
-  Load,
-  Meter,
-  Notice,
-  Page,
-  Section,
-  Select,
-} from "../components/basics";
-import { useNames, useScope } from "../context";
+import { Badge, Check, Copyable, Empty, Input, Load, Notice, Page, Section, Select } from "../components/basics";
+import { BY_STACK, StackName } from "../components/stackRows";
+import { useScope } from "../context";
 import * as format from "../format";
 import { memberAddresses, remainingRedundancy } from "../provision";
+import { worstOf } from "../states";
 import { DivergedData, describeCopy } from "./DivergedData";
-import { BY_STACK } from "./Instances";
-import { Maintenance } from "./evacuation";
+import { Evacuate, Maintenance } from "./evacuation";
 import { ExternalAddresses } from "./listeners";
 import "./provisioning.css";
-
-/** Seconds between readings of the load and of the replicas, whose changes cause no events. */
-const USAGE_SECONDS = 10;
 
 export function Cluster() {
   const { isClustered, isAdmin, onServer } = useScope();
   const health = useLive((live) => live.health);
   const members = useApi<Member[]>(urls.members.expanded);
-  const online = members.data?.filter(
-    (member) => member.status !== "Offline" && !health?.offline.includes(member.server_name),
-  );
+  const statusOf = useMemberStatus();
+  const online = members.data?.filter((member) => statusOf(member) !== "Offline");
   return (
     <Page
       title={isClustered ? "Cluster" : "Server"}
@@ -72,9 +49,10 @@ export function Cluster() {
                   <MemberCard
                     key={member.server_name}
                     member={member}
-                    isOnline={online!.includes(member)}
-                    isOnly={all.length === 1}
-                  />
+                    subtitle={isClustered && `${roleOf(member)} · ${member.url.replace("https://", "")}`}
+                  >
+                    {isClustered && isAdmin && <MemberActions member={member} />}
+                  </MemberCard>
                 ))}
               </div>
             )}
@@ -90,7 +68,7 @@ export function Cluster() {
   );
 }
 
-function MemberCharts({ name }: { name: string }) {
+export function MemberCharts({ name }: { name: string }) {
   return (
     useScope().onServer("can_view_resources") && (
       <UsageCharts title="Usage over time" url={urls.members["usage-history"](name)} />
@@ -132,6 +110,7 @@ export function EnableClustering() {
   return (
     <DialogAction
       label="Enable clustering"
+      icon={Network}
       submit="Enable"
       kind="primary"
       title="Make this server the first member of a cluster"
@@ -165,6 +144,7 @@ export function AddMember() {
   return (
     <DialogAction
       label="Add member"
+      icon={Plus}
       submit="Create token"
       kind="primary"
       title="Add a cluster member"
@@ -196,13 +176,16 @@ function JoinCommand({ operation }: { operation: Operation }) {
 export function RemoveMember({ member }: { member: Member }) {
   const name = member.server_name;
   const { environment } = useApi<Server>(urls.server.root).data ?? {};
-  const remove = ({ flag }: Values) => {
+  const navigate = useNavigate();
+  const remove = async ({ flag }: Values) => {
     if (!flag("reviewed")) throw new Error("The effect has not been loaded yet. Try again");
-    return call("DELETE", query(urls.members.one(name), { force: flag("force") ? 1 : undefined }));
+    await call("DELETE", query(urls.members.one(name), { force: flag("force") ? 1 : undefined }));
+    if (location.pathname.startsWith("/ui/cluster/")) navigate("/cluster");
   };
   return (
     <DialogAction
       label="Remove"
+      icon={Trash2}
       name={`Remove member ${name}`}
       kind="danger"
       title={`Remove member ${name}?`}
@@ -257,54 +240,28 @@ function RemovalEffect({ member, isServing }: { member: Member; isServing: boole
   );
 }
 
-function MemberCard({ member, isOnline, isOnly }: { member: Member; isOnline: boolean; isOnly: boolean }) {
-  const { isClustered, isAdmin } = useScope();
-  const name = member.server_name;
-  const { data: state, error } = useApi<MemberState>(isOnline ? urls.members.state(name) : null, USAGE_SECONDS);
-  const roles = [member.role, ...member.roles.filter((role) => !role.startsWith("database"))];
-  return (
-    <article className="card stack member" aria-label={name}>
-      <div className="section-header">
-        <h3>{isClustered ? <Link to={path`/cluster/${name}`}>{name}</Link> : "This server"}</h3>
-        <Badge>{isOnline ? member.status : "Offline"}</Badge>
-      </div>
-      {isClustered && (
-        <div className="muted">
-          {[roles.join(", "), member.url.replace("https://", ""), member.version].join(" · ")}
-        </div>
-      )}
-      {isOnline && state ? (
-        <Usage state={state} />
-      ) : (
-        <p className="muted">{isOnline ? (error?.message ?? "Loading…") : "It does not respond."}</p>
-      )}
-      {isClustered && isAdmin && (
-        <div className="row">
-          {!member.roles.includes("witness") && <Maintenance member={member} isOnline={isOnline} />}
-          {!isOnly && <RemoveMember member={member} />}
-        </div>
-      )}
-    </article>
-  );
-}
+const ROLES: Record<string, string> = { leader: "Leader", voter: "Voter", spare: "No vote" };
 
-function Usage({ state: { sysinfo, storage_pools } }: { state: MemberState }) {
-  const [load] = sysinfo.load_averages;
-  const share = (used: number, total: number) => ({
-    fraction: used / total,
-    text: `${format.bytes(used)} of ${format.bytes(total)}`,
-  });
+export const roleOf = ({ role, roles }: Member) =>
+  `${ROLES[role] ?? role}${roles.includes("witness") ? ", witness" : ""}`;
+
+/** A member's one likely action, and a menu with the others. A member that is offline has no likely action. */
+export function MemberActions({ member }: { member: Member }) {
+  const { isClustered, isAdmin } = useScope();
+  const navigate = useNavigate();
+  const name = member.server_name;
+  const status = useMemberStatus()(member);
+  const count = useApi<Member[]>(urls.members.expanded).data?.length ?? 0;
+  if (!isClustered || !isAdmin) return null;
+  const takesInstances = !member.roles.includes("witness");
   return (
     <>
-      <Meter
-        label="CPU load"
-        fraction={load / sysinfo.logical_cpus}
-        text={`${load.toFixed(2)} on ${format.count(sysinfo.logical_cpus, "CPU")}`}
-      />
-      <Meter label="Memory" {...share(sysinfo.total_ram - sysinfo.available_ram, sysinfo.total_ram)} />
-      {Object.entries(storage_pools).map(([pool, { space }]) => (
-        <Meter key={pool} label={`Pool ${pool}`} {...share(space.used ?? 0, space.total)} />
-      ))}
+      {takesInstances && <Maintenance member={member} status={status} />}
+      <Menu name={`More actions for ${name}`}>
+        <Trigger label="Edit settings" icon={Settings} onSelect={() => navigate(path`/cluster/${name}/settings`)} />
+        {takesInstances && status === "Evacuated" && <Evacuate name={name} label="Evacuate again" />}
+        {count > 1 && <RemoveMember member={member} />}
+      </Menu>
     </>
   );
 }
@@ -319,7 +276,11 @@ function Warnings() {
             label="warnings"
             rows={warnings.filter((warning) => warning.status !== "resolved")}
             id={(row) => row.uuid}
-            empty={<Empty title="No warnings">A problem that lasts appears here.</Empty>}
+            empty={
+              <Empty icon={CircleCheck} title="No warnings">
+                A problem that lasts appears here.
+              </Empty>
+            }
             columns={[
               {
                 title: "Severity",
@@ -342,6 +303,7 @@ function Warnings() {
               row.status === "new" && (
                 <Action
                   label="Acknowledge"
+                  icon={BellOff}
                   run={() => call("PUT", urls.warnings.one(row.uuid), { status: "acknowledged" })}
                 />
               )
@@ -375,12 +337,14 @@ export function lastFailover({ last_failover: last }: FailoverStatus): string {
 
 function ForceFailover({ status }: { status: FailoverStatus }) {
   const { name, project, location } = status;
+  const subject = status.stack ? `stack ${status.stack}` : name;
   return (
     <DialogAction
       label="Fail over"
-      name={`Fail over ${name}`}
-      title={`Fail over ${name} now?`}
-      done={`Failed over ${name}`}
+      icon={ArrowRightLeft}
+      name={`Fail over ${subject}`}
+      title={`Fail over ${subject} now?`}
+      done={`Failed over ${subject}`}
       run={({ text }) =>
         call("POST", query(urls.instances.failover(name), { project }), {
           accept_loss: text("loss") !== "" || status.copies.length > 0,
@@ -419,76 +383,66 @@ function ForceFailover({ status }: { status: FailoverStatus }) {
   );
 }
 
+function FailoverState({ status }: { status: FailoverStatus }) {
+  return (
+    <>
+      <Badge>{status.status}</Badge>
+      <small className="subtitle">{status.message}</small>
+      {status.bound_addresses?.map((text) => (
+        <small key={text} className="subtitle">
+          Would not follow it: {text}
+        </small>
+      ))}
+    </>
+  );
+}
+
 function Failover() {
   const { isAdmin } = useScope();
+  /** The services of a stack fail over together, so the stack shows the service that is worst off. */
+  const column = (title: string, render: (row: FailoverStatus) => ReactNode, minor = true) => ({
+    title,
+    render,
+    minor,
+    summary: (rows: FailoverStatus[]) => render(worstOf(rows)),
+  });
+  const menu = (row: FailoverStatus) =>
+    isAdmin && (
+      <Menu name={`Failover actions for ${row.stack || row.name}`}>
+        <ForceFailover status={row} />
+      </Menu>
+    );
   return (
     <Section title="Failover">
       <Load from={useApi<FailoverStatus[]>(urls.server.failover, USAGE_SECONDS)}>
         {(statuses) => (
-          <Table
+          <Table<FailoverStatus>
             label="protected instances"
             rows={statuses}
-            group={statuses.some((row) => row.stack) ? BY_STACK : undefined}
+            nest={{ ...BY_STACK, actions: (rows) => menu(worstOf(rows)) }}
             id={(row) => `${row.project}/${row.name}`}
-            empty={<Empty title="No instance is protected">Press Protect on Home or on an instance's page.</Empty>}
+            empty={
+              <Empty icon={ShieldOff} title="No instance is protected">
+                Press Protect on Home or on an instance's page.
+              </Empty>
+            }
             columns={[
               {
-                title: "Instance",
+                title: "Name",
                 render: (row) => (
                   <Link to={query(path`/instances/${row.name}`, { project: row.project })}>{row.name}</Link>
                 ),
+                summary: (rows) => <StackName rows={rows} />,
               },
-              {
-                title: "Status",
-                render: (row) => (
-                  <>
-                    <Badge>{row.status}</Badge> <span className="muted">{row.message}</span>
-                    {row.bound_addresses?.map((text) => (
-                      <div key={text} className="muted">
-                        Would not follow it: {text}
-                      </div>
-                    ))}
-                  </>
-                ),
-              },
-              { title: "Member", text: (row) => row.location, minor: true },
-              { title: "Standby", text: (row) => row.standby, minor: true },
-              { title: "Replica", render: (row) => row.standby && <ReplicaAge status={row} /> },
-              { title: "Last failover", text: lastFailover, minor: true },
+              column("Status", (row) => <FailoverState status={row} />, false),
+              column("Member", (row) => row.location),
+              column("Replica", (row) => row.standby && <ReplicaAge status={row} withStandby />),
+              column("Last failover", (row) => lastFailover(row) || <span className="muted">Never</span>),
             ]}
-            actions={(row) => isAdmin && <ForceFailover status={row} />}
+            actions={(row) => !row.stack && menu(row)}
           />
         )}
       </Load>
     </Section>
-  );
-}
-
-export function MemberSettings() {
-  const [name] = useNames();
-  return (
-    <Page title={name} parent={["Cluster", "/cluster"]}>
-      <MemberCharts name={name} />
-      <Section title="Settings">
-        <Editor
-          url={urls.members.one(name)}
-          entity="cluster"
-          readOnly={!useScope().isAdmin}
-          fields={["description", "config", "groups", "failure_domain", "roles"]}
-        >
-          {(value, change) => (
-            <>
-              <ListInput label="Groups" value={value.groups} onChange={(groups) => change({ groups })} />
-              <Input
-                label="Failure domain"
-                help="Voters, images and replicas are spread over the domains"
-                value={String(value.failure_domain ?? "")}
-                onChange={(event) => change({ failure_domain: event.target.value })}
-              />
-            </>
-          )}
-        </Editor>
-      </Section>
-    </Page>
   );
 }

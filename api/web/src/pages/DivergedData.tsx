@@ -1,10 +1,12 @@
 /** The writes that failovers have left on the old members of instances. */
 
+import { FolderOpen, Trash2 } from "lucide-react";
 import { useLocation } from "react-router-dom";
 import { call, query } from "../api/client";
 import { useApi } from "../api/live";
 import type { DataCopy } from "../api/types";
 import * as urls from "../api/urls";
+import { Menu } from "../components/Menu";
 import { Table } from "../components/Table";
 import { Action, DialogAction } from "../components/actions";
 import { Section } from "../components/basics";
@@ -30,21 +32,25 @@ function Actions({ copy }: { copy: DataCopy }) {
     <>
       <Action
         label="Open"
+        icon={FolderOpen}
         name={`Open ${name}`}
         disabled={!!copy.problem}
         done={`Opened ${copy.opens_as.join(", ") || name}. Nothing was started: see Files on an instance's page`}
         run={() => call("POST", url)}
       />
-      <DialogAction
-        label="Discard"
-        name={`Discard ${name}`}
-        kind="danger"
-        title={`Discard ${name}?`}
-        done={`Discarded ${name}`}
-        run={() => call("DELETE", url)}
-      >
-        <p>{describeCopy(copy)}. There is no other copy of them, and this cannot be undone.</p>
-      </DialogAction>
+      <Menu name={`More actions for ${name}`}>
+        <DialogAction
+          label="Discard"
+          icon={Trash2}
+          name={`Discard ${name}`}
+          kind="danger"
+          title={`Discard ${name}?`}
+          done={`Discarded ${name}`}
+          run={() => call("DELETE", url)}
+        >
+          <p>{describeCopy(copy)}. There is no other copy of them, and this cannot be undone.</p>
+        </DialogAction>
+      </Menu>
     </>
   );
 }
@@ -56,22 +62,24 @@ export function DivergedData() {
   if (!copies?.length) return null;
   return (
     <Section title="Diverged data">
-      <p ref={isLinked ? scrollTo : undefined}>
-        These instances lack writes from before a failover. Open the data as stopped instances to read their files.
-      </p>
-      <Table
-        label="copies"
-        rows={copies}
-        empty={null}
-        id={(row) => `${row.project}/${row.name}`}
-        columns={[
-          { title: "Name", text: (row) => row.name },
-          { title: "Instances", text: (row) => row.instances.join(", ") },
-          { title: "Project", text: (row) => row.project, minor: true },
-          { title: "Holds", text: describeCopy },
-        ]}
-        actions={(row) => <Actions copy={row} />}
-      />
+      <div className="stack">
+        <p className="muted" ref={isLinked ? scrollTo : undefined}>
+          These instances lack writes from before a failover. Open the data as stopped instances to read their files.
+        </p>
+        <Table
+          label="copies"
+          rows={copies}
+          empty={null}
+          id={(row) => `${row.project}/${row.name}`}
+          columns={[
+            { title: "Name", text: (row) => row.name },
+            { title: "Instances", text: (row) => row.instances.join(", "), minor: true },
+            { title: "Project", text: (row) => row.project, minor: true },
+            { title: "Holds", text: describeCopy },
+          ]}
+          actions={(row) => <Actions copy={row} />}
+        />
+      </div>
     </Section>
   );
 }

@@ -1,10 +1,11 @@
+import { CloudDownload, Disc3, Download, Plus, Upload } from "lucide-react";
 import { useState } from "react";
 import { call, path } from "../api/client";
 import { useApi } from "../api/live";
 import type { Config, Image } from "../api/types";
 import * as urls from "../api/urls";
 import { Delete, DialogAction, type Values } from "../components/actions";
-import { Check, Facts, Input, Section } from "../components/basics";
+import { Ago, Check, Facts, Input, Section } from "../components/basics";
 import { Table } from "../components/Table";
 import { useNames, useScope } from "../context";
 import * as format from "../format";
@@ -31,18 +32,29 @@ export function Images() {
   return (
     <ListPage<Image>
       title="Images"
+      icon={Disc3}
       url={urls.images.all}
       name={imageLabel}
       to={(row) => path`/images/${row.fingerprint}`}
-      purpose="Instances are created from images. Download one from an image server, pull one from an OCI registry, or upload a tarball."
+      purpose="Instances are created from images, which come from an image server, an OCI registry or a file."
       columns={[
         {
-          title: "Other aliases",
-          text: (row) =>
-            row.aliases
-              .slice(1)
-              .map(({ name }) => name)
-              .join(", "),
+          title: "Description",
+          text: (row) => [row.properties.description, ...row.aliases.map(({ name }) => name)].join(" "),
+          render: ({ properties, aliases }) => (
+            <>
+              {properties.description}
+              {aliases.length > 1 && (
+                <small className="subtitle">
+                  Also named{" "}
+                  {aliases
+                    .slice(1)
+                    .map(({ name }) => name)
+                    .join(", ")}
+                </small>
+              )}
+            </>
+          ),
           minor: true,
         },
         {
@@ -51,15 +63,25 @@ export function Images() {
           render: (row) => <code>{row.fingerprint.slice(0, 12)}</code>,
           minor: true,
         },
-        { title: "Description", text: (row) => row.properties.description ?? "", minor: true },
         { title: "Architecture", text: (row) => row.architecture, minor: true },
-        { title: "Size", text: (row) => String(row.size), render: (row) => format.bytes(row.size) },
+        {
+          title: "Size",
+          number: (row) => row.size,
+          render: (row) => <span className="figure">{format.bytes(row.size)}</span>,
+        },
+        {
+          title: "Added",
+          text: (row) => row.uploaded_at,
+          render: (row) => <Ago time={row.uploaded_at} />,
+          minor: true,
+        },
       ]}
       actions={
         may("create", "images") && (
           <>
             <DialogAction
               label="Upload"
+              icon={Upload}
               title="Upload an image"
               done="Imported the image"
               run={(values) => add(values.form.get("file"), values)}
@@ -75,6 +97,7 @@ export function Images() {
             </DialogAction>
             <DialogAction
               label="Pull"
+              icon={CloudDownload}
               title="Pull an image from an OCI registry"
               done="Pulled the image"
               run={(values) => add({ source: registrySource(values.text), auto_update: values.flag("update") }, values)}
@@ -86,6 +109,7 @@ export function Images() {
             </DialogAction>
             <DialogAction
               label="Download"
+              icon={Download}
               kind="primary"
               title="Download an image"
               done="Downloaded the image"
@@ -165,6 +189,7 @@ function Aliases({ image }: { image: Image }) {
   const add = (
     <DialogAction
       label="Add alias"
+      icon={Plus}
       title="Add an alias"
       run={({ text }) => call("POST", api(urls.imageAliases.all), { name: text("name"), target: image.fingerprint })}
     >

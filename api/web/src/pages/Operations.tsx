@@ -7,7 +7,7 @@ import type { Operation } from "../api/types";
 import * as urls from "../api/urls";
 import { Table } from "../components/Table";
 import { Action, DialogAction, Overlay } from "../components/actions";
-import { Badge, Empty, Load, Page } from "../components/basics";
+import { Ago, Badge, Empty, Load, Page } from "../components/basics";
 import { useScope } from "../context";
 import * as format from "../format";
 
@@ -84,7 +84,7 @@ export function useKnownOperations(project: string | null, hasHistory = false) {
 
 export function Operations() {
   return (
-    <Page title="Operations">
+    <Page title="Operations" subtitle="What is running, and the long or failed tasks of the last week.">
       <Load from={useKnownOperations(useScope().project, true)}>
         {(operations) => <OperationTable operations={operations} />}
       </Load>
@@ -101,14 +101,26 @@ export function OperationTable({ operations }: { operations: Operation[] }) {
         (a, b) => Number(isRunning(b)) - Number(isRunning(a)) || b.created_at.localeCompare(a.created_at),
       )}
       id={(row) => row.id}
-      empty={<Empty title="Nothing is running">Launches, copies and other long tasks stay here for a week.</Empty>}
+      empty={
+        <Empty icon={Activity} title="Nothing is running">
+          Launches, copies and other long tasks stay here for a week.
+        </Empty>
+      }
       columns={[
-        { title: "Operation", text: (row) => `${row.description} ${subjectOf(row)}` },
-        { title: "Status", render: (row) => <Badge>{row.status}</Badge> },
         {
-          title: "Progress",
-          render: (row) => (isRunning(row) && row.class === "task" ? <Progress operation={row} /> : errorText(row)),
+          title: "Operation",
+          render: (row) => (
+            <>
+              {row.description} <strong className="anywhere">{subjectOf(row)}</strong>
+              {isRunning(row) && row.class === "task" ? (
+                <Progress operation={row} />
+              ) : (
+                <small className="subtitle">{errorText(row)}</small>
+              )}
+            </>
+          ),
         },
+        { title: "Status", render: (row) => <Badge>{row.status}</Badge> },
         {
           title: "Requested by",
           text: (row) => row.requestor?.name ?? format.shorten(row.requestor?.username ?? ""),
@@ -119,8 +131,7 @@ export function OperationTable({ operations }: { operations: Operation[] }) {
           : []),
         {
           title: "Started",
-          text: (row) => format.time(row.created_at),
-          render: (row) => <span className="figure">{format.time(row.created_at)}</span>,
+          render: (row) => <Ago time={row.created_at} />,
           minor: true,
         },
       ]}
@@ -176,7 +187,7 @@ export function OperationsDrawer() {
           <Load from={loaded}>
             {() => (
               <>
-                {!running.length && <Empty title="Nothing is running" />}
+                {!running.length && <Empty icon={Activity} title="Nothing is running" />}
                 {[...running, ...ended].map((one) => (
                   <article key={one.id} className="task">
                     <div className="section-header">
@@ -185,7 +196,9 @@ export function OperationsDrawer() {
                     </div>
                     {isRunning(one) ? <Progress operation={one} /> : <p>{errorText(one)}</p>}
                     <div className="section-header">
-                      <small>{format.time(one.created_at)}</small>
+                      <small>
+                        <Ago time={one.created_at} />
+                      </small>
                       <Cancel row={one} />
                     </div>
                   </article>

@@ -1,11 +1,12 @@
 /** A project's logins to OCI registries, and the field for an image in a registry. */
 
+import { KeyRound, Plus } from "lucide-react";
 import { call } from "../api/client";
 import { useApi } from "../api/live";
 import type { Registry } from "../api/types";
 import * as urls from "../api/urls";
 import { Delete, DialogAction } from "../components/actions";
-import { Input, Load, Section, TextArea } from "../components/basics";
+import { Empty, Input, Load, Section, TextArea } from "../components/basics";
 import { Table } from "../components/Table";
 import { useScope } from "../context";
 
@@ -24,6 +25,7 @@ export function Registries() {
   const add = (
     <DialogAction
       label="Add login"
+      icon={Plus}
       title="Add or replace a registry login"
       run={({ form, text }) =>
         call("PUT", api(urls.registries.one(text("name"))), {
@@ -53,7 +55,11 @@ export function Registries() {
             label="registry logins"
             rows={rows}
             id={(row) => row.name}
-            empty={<p className="muted">Only private OCI registries need one.</p>}
+            empty={
+              <Empty icon={KeyRound} title="No registry logins">
+                Only private OCI registries need a login.
+              </Empty>
+            }
             columns={[
               { title: "Registry", text: (row) => row.name },
               { title: "User", text: (row) => row.username },

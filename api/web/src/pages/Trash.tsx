@@ -1,10 +1,12 @@
+import { Trash2, Undo2 } from "lucide-react";
 import { call } from "../api/client";
 import { useApi } from "../api/live";
 import type { TrashEntry } from "../api/types";
 import * as urls from "../api/urls";
+import { Menu } from "../components/Menu";
 import { Table } from "../components/Table";
 import { Delete, DialogAction, type Values, notify } from "../components/actions";
-import { Empty, Input, Load, Page } from "../components/basics";
+import { Ago, Empty, Input, Load, Page, Until } from "../components/basics";
 import { useRetention, useScope } from "../context";
 import * as format from "../format";
 
@@ -33,6 +35,7 @@ export function Trash() {
   const empty = (
     <DialogAction
       label="Empty trash"
+      icon={Trash2}
       kind="danger"
       disabled={!entries.data?.length}
       title="Empty the trash?"
@@ -52,29 +55,35 @@ export function Trash() {
             id={(row) => row.id}
             searchable
             empty={
-              <Empty title="The trash is empty">
+              <Empty icon={Trash2} title="The trash is empty">
                 {retention
-                  ? `Deleted instances and volumes are kept here for ${retention}.`
-                  : "Deleted instances and volumes are kept here while the server or the project has trash.retention."}
+                  ? `Deleted instances and volumes are kept here for ${format.period(retention)}.`
+                  : "To keep deleted instances and volumes here, set trash.retention for the server or the project."}
               </Empty>
             }
             columns={[
               { title: "Name", text: (row) => row.name },
-              { title: "Type", text: (row) => row.type },
+              { title: "Type", text: (row) => (row.type === "instance" ? "Instance" : "Volume") },
               { title: "Pool", text: (row) => row.pool, minor: true },
               ...(isClustered ? [{ title: "Member", text: (row: TrashEntry) => row.location, minor: true }] : []),
               {
                 title: "Used",
+                minor: true,
                 number: (row) => row.used ?? undefined,
                 render: (row) =>
                   row.used === null ? "" : format.bytes(row.used) + format.estimateAge(row.measured_at),
               },
               { title: "Snapshots", text: (row) => String(row.snapshots), minor: true },
-              { title: "Deleted", text: (row) => row.deleted_at, render: (row) => format.time(row.deleted_at) },
+              {
+                title: "Deleted",
+                text: (row) => row.deleted_at,
+                render: (row) => <Ago time={row.deleted_at} />,
+                minor: true,
+              },
               {
                 title: "Expires",
                 text: (row) => row.expires_at,
-                render: (row) => format.time(row.expires_at),
+                render: (row) => <Until time={row.expires_at} />,
                 minor: true,
               },
             ]}
@@ -83,6 +92,7 @@ export function Trash() {
                 {may("create", kindOf(row)) && (
                   <DialogAction
                     label="Restore"
+                    icon={Undo2}
                     name={`Restore ${row.type} ${row.name}`}
                     title={`Restore ${row.type} ${row.name}`}
                     run={(values) => restore(row, values)}
@@ -101,9 +111,11 @@ export function Trash() {
                   </DialogAction>
                 )}
                 {may("delete", kindOf(row)) && (
-                  <Delete noun={row.type} name={row.name} run={() => call("DELETE", api(urls.trash.one(row.id)))}>
-                    All its files and snapshots are deleted.
-                  </Delete>
+                  <Menu name={`More actions for ${row.type} ${row.name}`}>
+                    <Delete noun={row.type} name={row.name} run={() => call("DELETE", api(urls.trash.one(row.id)))}>
+                      All its files and snapshots are deleted.
+                    </Delete>
+                  </Menu>
                 )}
               </>
             )}

@@ -1,16 +1,19 @@
 /** The pages of the targets for off-site backups. */
 
+import { Archive, Pencil, PlugZap, Plus, Scissors, ShieldCheck, Trash2 } from "lucide-react";
 import { useState } from "react";
 import { useNavigate } from "react-router-dom";
 import { call, path } from "../api/client";
 import { useApi } from "../api/live";
-import type { BackupTarget, Config } from "../api/types";
+import type { BackupTarget, Config, KeyHelp } from "../api/types";
 import * as urls from "../api/urls";
+import { Menu } from "../components/Menu";
 import { Action, DialogAction, type Values } from "../components/actions";
-import { Badge, Check, Copyable, Facts, Input, Load, Notice, Page, Select, TextArea } from "../components/basics";
-import { KeysForm } from "../components/keys";
+import { Ago, Badge, Check, Copyable, Facts, Input, Load, Notice, Page, Select, TextArea } from "../components/basics";
+import { KeysForm, useKeys } from "../components/keys";
 import { useNames, useScope } from "../context";
 import * as format from "../format";
+import { isTrue } from "../rights";
 import { Activity } from "./backups";
 import { ListPage } from "./resource";
 
@@ -28,7 +31,7 @@ const schemeOf = (location: string) => location.trim().split(":")[0];
 const credentialsOf = (location: string) =>
   Object.hasOwn(CREDENTIALS, schemeOf(location)) ? Object.entries(CREDENTIALS[schemeOf(location)]) : [];
 const statusOf = (target: BackupTarget) =>
-  target.damage ? "Damaged" : target.error ? "Error" : target.verified_at ? "Verified" : "Not verified yet";
+  target.damage ? "Damaged" : target.error ? "Failing" : target.verified_at ? "Verified" : "Not verified yet";
 
 /** Return the credentials that were entered. A key file needs its final newline. */
 function enteredCredentials(location: string, { text }: Values): Config {
@@ -55,15 +58,21 @@ export function BackupTargets() {
   return (
     <ListPage<BackupTarget>
       title="Backup targets"
+      icon={Archive}
       url={urls.backupTargets.all}
       name={(row) => row.name}
       to={(row) => path`/backup-targets/${row.name}`}
       columns={[
-        { title: "Location", text: (row) => row.location },
+        {
+          title: "Location",
+          text: (row) => row.location,
+          render: (row) => <span className="anywhere">{row.location}</span>,
+          minor: true,
+        },
         { title: "Status", text: statusOf, render: (row) => <Badge>{statusOf(row)}</Badge> },
-        { title: "Last verified", text: (row) => format.time(row.verified_at), minor: true },
+        { title: "Last verified", render: (row) => <Ago time={row.verified_at} />, minor: true },
       ]}
-      purpose="A target is a place outside the cluster that keeps encrypted backups: a directory, SFTP, S3 or a restic server."
+      purpose="A target keeps encrypted backups outside the cluster: a directory, SFTP, S3 or a restic server."
       actions={<AddBackupTarget />}
     >
       <Activity project="default" />
@@ -91,6 +100,7 @@ export function AddBackupTarget() {
   return (
     <DialogAction
       label="Add target"
+      icon={Plus}
       submit="Check and add"
       kind="primary"
       title="Add a backup target"
@@ -148,12 +158,30 @@ function NewTargetFields({ generated }: { generated: string }) {
   );
 }
 
+/** Return what a target keeps and when it is maintained, in words, and then its other keys. */
+function policyOf(config: Config, keys: Record<string, KeyHelp>): [label: string, value: string][] {
+  const value = (key: string) => config[key] || (keys[key]?.defaultdesc ?? "").replaceAll("`", "");
+  const kept = `The last ${value("keep.last")}, and ${value("keep.daily")} daily, ${value("keep.weekly")} weekly and ${value("keep.monthly")} monthly backups`;
+  const isAppendOnly = isTrue(value("append_only"));
+  return [
+    ["Keeps", isAppendOnly ? "Everything, because it is append-only" : kept],
+    ["Pruning", isAppendOnly ? "" : format.schedule(value("prune.schedule"))],
+    ["Verification", `${format.schedule(value("verify.schedule"))}, ${value("verify.percent")}% of the data`],
+    ["Upload limit", value("limits.upload")],
+    ["Download limit", value("limits.download")],
+    ...Object.entries(config).filter(
+      ([key, text]) => !/^(keep|prune|verify|limits)\.|^append_only$/.test(key) && !text.includes("\n"),
+    ),
+  ];
+}
+
 export function BackupTargetDetail() {
   const [name] = useNames();
   const { link } = useScope();
   const navigate = useNavigate();
   const url = urls.backupTargets.one(name);
   const loaded = useApi<BackupTarget>(url);
+  const keys = useKeys(ENTITY);
   const remove = async () => {
     await call("DELETE", url);
     navigate(link("/backup-targets"));
@@ -166,33 +194,43 @@ export function BackupTargetDetail() {
       actions={
         loaded.data && (
           <>
-            <Action label="Check" done={`Target ${name} works`} run={() => call("POST", url, { action: "check" })} />
             <Action
-              label="Verify"
-              done={`The data in ${name} is intact`}
-              run={() => call("POST", url, { action: "verify" })}
+              label="Check"
+              icon={PlugZap}
+              done={`Target ${name} works`}
+              run={() => call("POST", url, { action: "check" })}
             />
-            <DialogAction
-              label="Prune"
-              title={`Prune ${name}?`}
-              done={`Pruned ${name}`}
-              run={() => call("POST", url, { action: "prune" })}
-            >
-              <p>The backups that its keep.* keys do not cover are deleted.</p>
-            </DialogAction>
             <EditTarget key={JSON.stringify(loaded.data.config)} target={loaded.data} />
-            <DialogAction
-              label="Remove"
-              kind="danger"
-              title={`Remove target ${name}?`}
-              done={`Removed target ${name}`}
-              run={remove}
-            >
-              <p>
-                The backups stay in the repository, but the cluster forgets its key. Without your copy of the key they
-                are lost.
-              </p>
-            </DialogAction>
+            <Menu>
+              <Action
+                label="Verify"
+                icon={ShieldCheck}
+                done={`The data in ${name} is intact`}
+                run={() => call("POST", url, { action: "verify" })}
+              />
+              <DialogAction
+                label="Prune"
+                icon={Scissors}
+                title={`Prune ${name}?`}
+                done={`Pruned ${name}`}
+                run={() => call("POST", url, { action: "prune" })}
+              >
+                <p>The backups that the target no longer has to keep are deleted.</p>
+              </DialogAction>
+              <DialogAction
+                label="Remove"
+                icon={Trash2}
+                kind="danger"
+                title={`Remove target ${name}?`}
+                done={`Removed target ${name}`}
+                run={remove}
+              >
+                <p>
+                  The backups stay in the repository, but the cluster forgets its key. Without your copy of the key they
+                  are lost.
+                </p>
+              </DialogAction>
+            </Menu>
           </>
         )
       }
@@ -207,9 +245,9 @@ export function BackupTargetDetail() {
                 ["Description", target.description],
                 ["Location", target.location],
                 ["Credentials", target.credentials.join(", ")],
-                ["Last verified", format.time(target.verified_at) || "Never"],
-                ["Last pruned", format.time(target.pruned_at) || "Never"],
-                ...Object.entries(target.config).filter(([, value]) => !value.includes("\n")),
+                ["Last verified", format.time(target.verified_at) ? <Ago time={target.verified_at} /> : "Never"],
+                ["Last pruned", format.time(target.pruned_at) ? <Ago time={target.pruned_at} /> : "Never"],
+                ...policyOf(target.config, keys),
               ]}
             />
             <Activity project="default" />
@@ -232,7 +270,7 @@ function EditTarget({ target }: { target: BackupTarget }) {
     });
   const help = "If empty, it is unchanged";
   return (
-    <DialogAction label="Edit" submit="Save" title={`Edit target ${target.name}`} done="Saved" run={save}>
+    <DialogAction label="Edit" icon={Pencil} submit="Save" title={`Edit target ${target.name}`} done="Saved" run={save}>
       <Input label="Description" name="description" defaultValue={target.description} />
       <Input label="Location" name="location" defaultValue={target.location} required />
       <Credentials location={target.location} help={help} />

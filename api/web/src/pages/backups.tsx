@@ -1,6 +1,7 @@
 /** The pages of off-site backups: what is backed up, and the backups themselves. */
 
-import { useEffect, useState } from "react";
+import { Archive, CalendarClock, FlaskConical, FolderOpen, Undo2 } from "lucide-react";
+import { type ReactNode, useEffect, useState } from "react";
 import { Link, Route, Routes, useSearchParams } from "react-router-dom";
 import { call, path, query, start } from "../api/client";
 import { messageOf, refresh, useApi } from "../api/live";
@@ -16,19 +17,34 @@ import type {
   Server,
 } from "../api/types";
 import * as urls from "../api/urls";
+import { Menu } from "../components/Menu";
 import { type Column, Table } from "../components/Table";
 import { Action, Delete, DialogAction, type Values, notify } from "../components/actions";
-import { Badge, Check, Empty, Input, Load, Notice, Page, Section, Select, Tabs } from "../components/basics";
+import {
+  Ago,
+  Badge,
+  Check,
+  Empty,
+  Input,
+  Load,
+  Notice,
+  Page,
+  Section,
+  Select,
+  Tabs,
+  Until,
+} from "../components/basics";
+import { StackName } from "../components/stackRows";
 import { useNames, useParameter, useScope, useTargets } from "../context";
 import * as format from "../format";
-import { explanationOf } from "../protection";
+import { SCHEDULES, explanationOf } from "../protection";
+import { stackKeyOf } from "../stacks";
 import { OperationTable, isRunning, subjectOf, useKnownOperations } from "./Operations";
 import { FileBrowser } from "./files";
 
 /** Seconds between readings of the status. A backup becomes overdue without an event. */
 const SAMPLE = 30;
 const SCHEDULE = "backups.schedule";
-const STACK: Column<{ stack: string }> = { title: "Stack", text: (row) => row.stack };
 const URGENCY = ["Failed", "Suspect", "Overdue", "Unscheduled", "Pending", "OK", "Excluded"];
 const NEEDS_ATTENTION = URGENCY.slice(0, 4);
 const DESCRIPTIONS = /^Backing up |backup target$|off-site backup$|^Testing backup$/;
@@ -44,7 +60,28 @@ function nameOf({ kind, name, pool }: Subject | RestoreChange): string {
 const projectOf = (row: Subject) => row.project || "default";
 const kindOf = ({ kind }: Subject) =>
   kind === "instance" ? "instances" : kind === "image" ? "images" : "storage_volumes";
-const PROJECT: Column<Subject> = { title: "Project", text: (row) => row.project };
+const PROJECT: Column<Subject> = {
+  title: "Project",
+  text: (row) => row.project,
+  summary: ([row]) => row.project,
+  minor: true,
+};
+
+/** The name of what is backed up, above its kind. */
+function ObjectName({ row, note }: { row: Subject; note?: string }) {
+  const kind = {
+    configuration: "Of the whole cluster",
+    image: "Image",
+    instance: "Instance",
+    volume: `Volume in ${row.pool}`,
+  };
+  return (
+    <>
+      <strong>{row.kind === "configuration" ? "Configuration" : format.shorten(row.name)}</strong>
+      <small className="subtitle">{[kind[row.kind], note].filter(Boolean).join(" · ")}</small>
+    </>
+  );
+}
 
 /** Return functions that tell whether the user may back up an object, and restore it. */
 function useBackupRights() {
@@ -110,18 +147,31 @@ export function Backups() {
   );
 }
 
-/** The off-site backups of one instance or custom volume. */
-export function BackupsOf({ kind, name, pool }: { kind: "instance" | "volume"; name: string; pool?: string }) {
-  const isOwn = (row: Subject) => row.kind === kind && row.name === name && (kind !== "volume" || row.pool === pool);
-  const hasVolume = (row: OffsiteBackup) => row.volumes.some((one) => one.name === name && one.pool === pool);
+/** The off-site backups of one instance, stack or custom volume. */
+export function BackupsOf({
+  kind,
+  name,
+  pool,
+}: {
+  kind: "instance" | "stack" | "volume";
+  name: string;
+  pool?: string;
+}) {
+  const isOwn = (row: Subject & { stack: string }) =>
+    kind === "stack"
+      ? row.stack === name
+      : row.kind === kind && row.name === name && (kind !== "volume" || row.pool === pool);
+  const hasVolume = (row: OffsiteBackup) => row.volumes.some((volume) => volume.name === name && volume.pool === pool);
+  // The server knows backups and operations by the names of a stack's services.
+  const known = kind === "stack" ? undefined : name;
   return (
     <div className="stack">
-      <Activity name={name} />
+      <Activity name={known} />
       <Section title="Off-site backups">
-        <Status only={isOwn} />
+        <Status only={isOwn} isStack={kind === "stack"} />
       </Section>
       <Section title="Stored backups">
-        <Stored name={name} only={(row) => isOwn(row) || hasVolume(row)} />
+        <Stored name={known} only={(row) => isOwn(row) || hasVolume(row)} />
       </Section>
     </div>
   );
@@ -132,18 +182,39 @@ function Schedule() {
   return (
     <DialogAction
       label="Set schedule"
+      icon={CalendarClock}
       submit="Save"
       title="Schedule the backups of everything"
       done="Saved the schedule"
       run={({ text }) => call("PATCH", urls.server.root, { config: { [SCHEDULE]: text("schedule") } })}
     >
-      <Input
-        label="Schedule"
-        name="schedule"
-        defaultValue={String(current ?? "")}
-        help={`A cron expression, or @hourly, @daily or @weekly. The key ${SCHEDULE} of a project, profile, instance or volume overrides it, and @never opts out`}
-      />
+      <ScheduleFields current={String(current ?? "")} />
     </DialogAction>
+  );
+}
+
+function ScheduleFields({ current }: { current: string }) {
+  const [choice, setChoice] = useState(!current || SCHEDULES[current] ? current : "cron");
+  return (
+    <>
+      <Select
+        label="Schedule"
+        name={choice === "cron" ? undefined : "schedule"}
+        help="A project, profile, instance or volume can have a schedule of its own"
+        options={[["", "Not scheduled"], ...Object.entries(SCHEDULES), ["cron", "At other times"]]}
+        value={choice}
+        onChange={(event) => setChoice(event.target.value)}
+      />
+      {choice === "cron" && (
+        <Input
+          label="Cron expression"
+          name="schedule"
+          defaultValue={current}
+          help="Such as 30 2 * * * for 2:30 every night, by the server's clock"
+          required
+        />
+      )}
+    </>
   );
 }
 
@@ -178,7 +249,38 @@ export async function backUp(subjects: BackupSubject[]): Promise<void> {
   if (failures.length) throw new Error(`${format.count(failures.length, "backup")} did not start. ${failures[0]}`);
 }
 
-function Status({ isAll = false, only }: { isAll?: boolean; only?: (row: Subject) => boolean }) {
+function SubjectState({ row, withGroup }: { row: BackupSubject; withGroup?: boolean }) {
+  return (
+    <>
+      <Badge>{row.status}</Badge>
+      {row.target && <small className="subtitle">{explanationOf(row)}</small>}
+      {withGroup && row.group.length > 0 && <small className="subtitle">Backed up with {row.group.join(", ")}</small>}
+      {row.uncovered.length > 0 && <small className="subtitle">Not in any backup: {row.uncovered.join("; ")}</small>}
+    </>
+  );
+}
+
+/** Return a column in which a stack shows its first service, which is the one with the most urgent status. */
+const sharedColumn = (
+  title: string,
+  render: (row: BackupSubject) => ReactNode,
+  minor = true,
+): Column<BackupSubject> => ({
+  title,
+  render,
+  minor,
+  summary: ([row]) => render(row),
+});
+
+interface StatusProps {
+  isAll?: boolean;
+  only?: (row: BackupSubject) => boolean;
+  /** `only` selects the services of a stack, instead of one object. */
+  isStack?: boolean;
+}
+
+function Status({ isAll = false, only, isStack }: StatusProps) {
+  const isList = !only || isStack;
   const { isAdmin, link } = useScope();
   const { mayBackUp } = useBackupRights();
   return (
@@ -194,6 +296,16 @@ function Status({ isAll = false, only }: { isAll?: boolean; only?: (row: Subject
             .filter((row) => NEEDS_ATTENTION.includes(row.status))
             .map((row) => row.project + row.location + nameOf(row)),
         );
+        const backUpButton = (row: BackupSubject, subject: string) =>
+          mayBackUp(row) && (
+            <Action
+              label="Back up"
+              name={`Back up ${subject} to ${row.target || "a target"}`}
+              disabled={!canRun(row)}
+              done="Started the backup"
+              run={() => backUp([row])}
+            />
+          );
         return (
           <div className="stack">
             {paused && <Notice kind="warn">Backups are paused until the disaster recovery is confirmed.</Notice>}
@@ -208,6 +320,7 @@ function Status({ isAll = false, only }: { isAll?: boolean; only?: (row: Subject
                 {rows.some(mayBackUp) && (
                   <Action
                     label="Back up all now"
+                    icon={Archive}
                     kind="primary"
                     disabled={!runnable.length}
                     done={`Started ${format.count(runnable.length, "backup")}`}
@@ -224,40 +337,49 @@ function Status({ isAll = false, only }: { isAll?: boolean; only?: (row: Subject
               rows={rows}
               id={(row) => [row.project, nameOf(row), row.location, row.target].join(" ")}
               empty={
-                <Empty title="Nothing to back up">
+                <Empty icon={Archive} title="Nothing to back up">
                   {only ? "A volume is backed up with its instance." : "Instances and custom volumes appear here."}
                 </Empty>
               }
+              nest={
+                isList
+                  ? {
+                      key: (row) => row.stack && `${stackKeyOf(row)} ${row.target}`,
+                      name: ([row]) => `stack ${row.stack} on ${row.target || "no target"}`,
+                      actions: ([row]) => backUpButton(row, `stack ${row.stack}`),
+                    }
+                  : undefined
+              }
               columns={[
-                ...(only ? [] : [{ title: "Object", text: nameOf }]),
-                ...(!only && rows.some((row) => row.stack) ? [STACK] : []),
+                ...(isList
+                  ? [
+                      {
+                        title: "Object",
+                        render: (row: BackupSubject) => <ObjectName row={row} />,
+                        summary: (stack: BackupSubject[]) => <StackName rows={stack} />,
+                      },
+                    ]
+                  : []),
                 ...(isAll ? [PROJECT] : []),
-                { title: "Target", text: (row) => row.target, minor: true },
+                sharedColumn("Target", (row) => row.target),
                 {
                   title: "Status",
-                  render: (row) => (
-                    <>
-                      <Badge>{row.status}</Badge> {row.target && explanationOf(row)}
-                      {row.group.length > 0 && <div>Backed up with {row.group.join(", ")}</div>}
-                      {row.uncovered.length > 0 && <div>Not in any backup: {row.uncovered.join("; ")}</div>}
-                    </>
+                  render: (row) => <SubjectState row={row} withGroup={!isList || !row.stack} />,
+                  summary: (stack) => (
+                    <SubjectState row={{ ...stack[0], uncovered: stack.flatMap((row) => row.uncovered) }} />
                   ),
                 },
-                { title: "Last backup", text: (row) => format.time(row.last_backup_at) || "Never" },
-                { title: "Next", text: (row) => format.time(row.next_backup_at), minor: true },
-                { title: "Tested", text: (row) => format.time(row.tested_at), minor: true },
+                sharedColumn(
+                  "Last backup",
+                  (row) => (row.last_backup_at ? <Ago time={row.last_backup_at} /> : "Never"),
+                  !!isList,
+                ),
+                sharedColumn("Next", (row) => <Until time={row.next_backup_at} />),
+                sharedColumn("Tested", (row) =>
+                  row.tested_at ? <Ago time={row.tested_at} /> : <span className="muted">Never</span>,
+                ),
               ]}
-              actions={(row) =>
-                mayBackUp(row) && (
-                  <Action
-                    label="Back up"
-                    name={`Back up ${nameOf(row)} to ${row.target || "a target"}`}
-                    disabled={!canRun(row)}
-                    done="Started the backup"
-                    run={() => backUp([row])}
-                  />
-                )
-              }
+              actions={(row) => !(isList && row.stack) && backUpButton(row, nameOf(row))}
             />
           </div>
         );
@@ -293,21 +415,31 @@ function Stored({
           rows={backups.filter(only ?? (() => true))}
           id={(row) => row.id}
           searchable={!only}
-          empty={<Empty title="No backups yet">A backup appears here when it is complete.</Empty>}
+          empty={
+            <Empty icon={Archive} title="No backups yet">
+              A backup appears here when it is complete.
+            </Empty>
+          }
           columns={[
             {
               title: "Object",
               text: (row) => `${nameOf(row)} ${companionsOf(row)}`,
+              render: (row) => <ObjectName row={row} note={companionsOf(row)} />,
+            },
+            ...(isAll ? [PROJECT] : []),
+            {
+              title: "Taken",
+              number: (row) => Date.parse(row.created_at),
+              text: (row) => row.status,
               render: (row) => (
                 <>
-                  {nameOf(row)}
-                  <small className="subtitle">{companionsOf(row)}</small>
+                  {format.time(row.created_at)} {row.status !== "Good" && <Badge>{row.status}</Badge>}
+                  <small className="subtitle">
+                    <Ago time={row.created_at} />
+                  </small>
                 </>
               ),
             },
-            ...(isAll ? [PROJECT] : []),
-            { title: "Taken", render: (row) => format.time(row.created_at) },
-            { title: "Status", text: (row) => row.status, render: (row) => <Badge>{row.status}</Badge> },
             { title: "Target", text: (row) => row.target, minor: true },
             { title: "Size", render: (row) => <span className="figure">{format.bytes(row.size)}</span>, minor: true },
             {
@@ -325,21 +457,24 @@ function Stored({
                   aria-label={`Browse backup ${titleOf(row)}`}
                   to={query(path`/backups/files/${row.id}`, { project: projectOf(row) })}
                 >
+                  <FolderOpen />
                   Browse
                 </Link>
               )}
               {row.kind !== "configuration" && row.status !== "Missing" && mayRestore(row) && <Restore backup={row} />}
-              {row.kind === "instance" && row.status !== "Missing" && mayRestore(row) && <Test backup={row} />}
-              {isAdmin && (
-                <Delete
-                  noun="backup"
-                  name={titleOf(row)}
-                  run={() => call("DELETE", backupUrl(row, urls.offsiteBackups.one))}
-                >
-                  It is removed from target {row.target}, even if it is the last one.
-                  {row.group.length > 0 && ` It is also the backup of ${row.group.join(", ")}.`}
-                </Delete>
-              )}
+              <Menu name={`More actions for backup ${titleOf(row)}`}>
+                {row.kind === "instance" && row.status !== "Missing" && mayRestore(row) && <Test backup={row} />}
+                {isAdmin && (
+                  <Delete
+                    noun="backup"
+                    name={titleOf(row)}
+                    run={() => call("DELETE", backupUrl(row, urls.offsiteBackups.one))}
+                  >
+                    It is removed from target {row.target}, even if it is the last one.
+                    {row.group.length > 0 && ` It is also the backup of ${row.group.join(", ")}.`}
+                  </Delete>
+                )}
+              </Menu>
             </>
           )}
         />
@@ -479,6 +614,7 @@ function RestoreFile({ backup, volume, file, entry }: FileProps) {
   return (
     <DialogAction
       label="Restore"
+      icon={Undo2}
       name={`Restore ${entry.name}`}
       title={`Restore ${file} as of ${format.time(backup.created_at)}`}
       submit="Continue"
@@ -524,6 +660,7 @@ function Restore({ backup }: { backup: OffsiteBackup }) {
   return (
     <DialogAction
       label="Restore"
+      icon={Undo2}
       name={`Restore backup ${titleOf(backup)}`}
       title={`Restore ${backup.stack ? `stack ${backup.stack}` : nameOf(backup)} as of ${format.time(backup.created_at)}`}
       run={restore}
@@ -670,6 +807,7 @@ function Test({ backup }: { backup: OffsiteBackup }) {
   return (
     <DialogAction
       label="Test"
+      icon={FlaskConical}
       name={`Test backup ${titleOf(backup)}`}
       title={`Test the backup of ${backup.name}`}
       run={({ text }) => call("POST", backupUrl(backup, urls.offsiteBackups.test), { command: text("command") })}

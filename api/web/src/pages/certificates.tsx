@@ -1,5 +1,6 @@
 /** The pages of trusted certificates and of logins. */
 
+import { FileKey, Plus } from "lucide-react";
 import { call, path, start } from "../api/client";
 import { useApi } from "../api/live";
 import type { Certificate, Login, Operation } from "../api/types";
@@ -9,18 +10,19 @@ import { DialogAction, type Values } from "../components/actions";
 import { Check, Copyable, Empty, Input, ListInput, Load, Section, TextArea } from "../components/basics";
 import { useNames } from "../context";
 import * as format from "../format";
+import { wordFor } from "../states";
 import { DetailPage, ListPage } from "./resource";
 
 export function Certificates() {
   return (
     <ListPage<Certificate>
       title="Certificates"
+      icon={FileKey}
       url={urls.certificates.all}
       name={(row) => row.name || row.fingerprint.slice(0, 12)}
       to={(row) => path`/certificates/${row.fingerprint}`}
       columns={[
-        { title: "Description", text: (row) => row.description, minor: true },
-        { title: "Type", text: (row) => row.type },
+        { title: "Type", text: (row) => wordFor(row.type) },
         {
           title: "Access",
           text: (row) => (row.restricted ? row.projects.join(", ") || "Only its roles" : "Everything"),
@@ -62,7 +64,15 @@ function AddClient() {
     return <Copyable label="Run this on the client. It works once." text={`lxc remote add lxd-node ${token}`} />;
   };
   return (
-    <DialogAction label="Trust a client" submit="Trust" kind="primary" title="Trust a client" run={add} result={show}>
+    <DialogAction
+      label="Trust a client"
+      icon={Plus}
+      submit="Trust"
+      kind="primary"
+      title="Trust a client"
+      run={add}
+      result={show}
+    >
       <Input label="Name" name="name" required />
       <Input
         label="Projects"

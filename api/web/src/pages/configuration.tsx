@@ -1,25 +1,28 @@
 /** The pages of profiles, placement groups and projects. */
 
+import { FolderKanban, Group, SlidersHorizontal, Trash2 } from "lucide-react";
 import { useNavigate } from "react-router-dom";
 import { call, path, query } from "../api/client";
 import { useApi } from "../api/live";
 import type { Named, Network, Pool, ProjectState } from "../api/types";
 import * as urls from "../api/urls";
+import { type ConfigField, ConfigFields } from "../components/ConfigFields";
 import { DialogAction, type Values } from "../components/actions";
 import { Input, Load, Meter, Select } from "../components/basics";
 import { useNames, useParameter, useScope, useTargets } from "../context";
 import * as format from "../format";
-import { Create, DESCRIPTION, DetailPage, ListPage, USED_BY } from "./resource";
+import { Create, DetailPage, ListPage, USED_BY } from "./resource";
 
 export function Profiles() {
   const { api, may } = useScope();
   return (
     <ListPage<Named>
       title="Profiles"
+      icon={SlidersHorizontal}
       url={urls.profiles.all}
       name={(row) => row.name}
       to={(row) => path`/profiles/${row.name}`}
-      columns={[DESCRIPTION, USED_BY]}
+      columns={[USED_BY]}
       purpose="A profile holds configuration and devices that several instances share."
       actions={
         may("create", "profiles") && (
@@ -46,21 +49,30 @@ export function ProfileDetail() {
   );
 }
 
+const POLICIES = { spread: "Keep the instances apart", compact: "Keep the instances on one member" };
+const RIGORS = { strict: "Refuse a launch that would break it", permissive: "Follow it where possible" };
+const PLACEMENT: ConfigField[] = [
+  { key: "policy", label: "Policy", options: Object.entries(POLICIES) },
+  { key: "rigor", label: "Rigor", options: Object.entries(RIGORS) },
+];
+
 export function PlacementGroups() {
   const { api, may } = useScope();
   return (
     <ListPage<Named>
       title="Placement groups"
+      icon={Group}
       url={urls.placementGroups.all}
       name={(row) => row.name}
       to={(row) => path`/placement-groups/${row.name}`}
       columns={[
-        { title: "Policy", text: (row) => row.config.policy },
-        { title: "Rigor", text: (row) => row.config.rigor },
-        DESCRIPTION,
+        ...PLACEMENT.map(({ key, label, options }) => ({
+          title: label,
+          text: (row: Named) => new Map(options).get(row.config[key]) ?? "",
+        })),
         USED_BY,
       ]}
-      purpose="A placement group keeps the instances that name it in placement.group apart or together."
+      purpose="A placement group keeps its instances on different members, or on the same one."
       actions={
         may("create", "placement_groups") && (
           <Create
@@ -72,22 +84,9 @@ export function PlacementGroups() {
               })
             }
           >
-            <Select
-              label="Policy"
-              name="policy"
-              options={[
-                ["spread", "spread: on different members"],
-                ["compact", "compact: on the same member"],
-              ]}
-            />
-            <Select
-              label="Rigor"
-              name="rigor"
-              options={[
-                ["strict", "strict: refuse a launch that would break the policy"],
-                ["permissive", "permissive: follow the policy where possible"],
-              ]}
-            />
+            {PLACEMENT.map(({ key, label, options }) => (
+              <Select key={key} label={label} name={key} options={options!} />
+            ))}
           </Create>
         )
       }
@@ -106,8 +105,18 @@ export function PlacementGroupDetail() {
       base={path`/placement-groups/${name}`}
       url={useScope().api(urls.placementGroups.one(name))}
       entity="placement-group"
+      keysApart
       fields={["description", "config"]}
-    />
+    >
+      {(value, change) => (
+        <ConfigFields
+          entity="placement-group"
+          groups={{ Placement: PLACEMENT }}
+          config={value.config}
+          onChange={(config) => change({ config })}
+        />
+      )}
+    </DetailPage>
   );
 }
 
@@ -119,7 +128,7 @@ export function useMemberChoice() {
     <div className="key narrow">
       <Select
         label="Scope"
-        help="Some keys have a value for each member"
+        help="Some settings have a value for each member"
         options={[["", "Whole cluster"], ...members]}
         value={target}
         onChange={(event) => setTarget(event.target.value)}
@@ -133,14 +142,11 @@ export function Projects() {
   return (
     <ListPage<Named>
       title="Projects"
+      icon={FolderKanban}
       url={urls.projects.all}
       name={(row) => row.name}
       to={(row) => path`/projects/${row.name}`}
-      columns={[
-        DESCRIPTION,
-        { title: "Restricted", text: (row) => (row.config.restricted === "true" ? "Yes" : "No") },
-        USED_BY,
-      ]}
+      columns={[{ title: "Restricted", text: (row) => (row.config.restricted === "true" ? "Yes" : "No") }, USED_BY]}
       purpose="A project separates instances, and can limit them."
       actions={useScope().onServer("can_create_projects") && <CreateProject />}
     />
@@ -186,7 +192,7 @@ export function ProjectDetail() {
       entity="project"
       fields={["description", "config"]}
       above={<ProjectUsage name={name} />}
-      actions={name !== "default" && onProject("can_delete", name) && <DeleteWithContents name={name} />}
+      menu={name !== "default" && onProject("can_delete", name) && <DeleteWithContents name={name} />}
     />
   );
 }
@@ -202,6 +208,7 @@ function DeleteWithContents({ name }: { name: string }) {
   return (
     <DialogAction
       label="Delete with contents"
+      icon={Trash2}
       kind="danger"
       title={`Delete project ${name} and everything in it?`}
       done={`Deleted project ${name}`}

@@ -1,5 +1,6 @@
 /** The dialogs that evacuate and restore a cluster member. */
 
+import { Undo2, Wrench } from "lucide-react";
 import { useState } from "react";
 import { call, query } from "../api/client";
 import { useApi } from "../api/live";
@@ -10,31 +11,42 @@ import { DialogAction } from "../components/actions";
 import { Badge, Load, Select } from "../components/basics";
 import { LatestProgress } from "./Operations";
 
-export function Maintenance({ member, isOnline }: { member: Member; isOnline: boolean }) {
+export function Evacuate({ name, label = "Evacuate", hidden }: { name: string; label?: string; hidden?: boolean }) {
+  return (
+    <DialogAction
+      label={label}
+      submit="Evacuate"
+      name={`Evacuate ${name}`}
+      title={`Evacuate member ${name}?`}
+      done={`Evacuated ${name}`}
+      icon={Wrench}
+      hidden={hidden}
+      run={({ text }) => call("POST", urls.members.state(name), { action: "evacuate", mode: text("mode") })}
+    >
+      <p>
+        Its instances move to other members, or stop if they cannot move. It takes no new ones until it is restored.
+      </p>
+      <Preview member={name} />
+      <LatestProgress description="Evacuating cluster member" location={name} cancel="Cancel the evacuation" />
+    </DialogAction>
+  );
+}
+
+/** Only the action that fits the member's `status` is offered. The other stays mounted, because its dialog may be open. */
+export function Maintenance({ member, status }: { member: Member; status: string }) {
   const name = member.server_name;
   const url = urls.members.state(name);
   return (
-    <div className="row">
-      <DialogAction
-        label="Evacuate"
-        name={`Evacuate ${name}`}
-        title={`Evacuate member ${name}?`}
-        done={`Evacuated ${name}`}
-        disabled={!isOnline}
-        run={({ text }) => call("POST", url, { action: "evacuate", mode: text("mode") })}
-      >
-        <p>
-          Its instances move to other members, or stop if they cannot move. It takes no new ones until it is restored.
-        </p>
-        <Preview member={name} />
-        <LatestProgress description="Evacuating cluster member" location={name} cancel="Cancel the evacuation" />
-      </DialogAction>
+    <>
+      <Evacuate name={name} hidden={status === "Offline" || status === "Evacuated"} />
       <DialogAction
         label="Restore"
         name={`Restore ${name}`}
         title={`Restore member ${name}?`}
         done={`Restored ${name}`}
-        disabled={member.status !== "Evacuated"}
+        icon={Undo2}
+        kind="primary"
+        hidden={status !== "Evacuated"}
         run={({ text }) => call("POST", url, { action: "restore", mode: text("mode") })}
       >
         <Select
@@ -47,7 +59,7 @@ export function Maintenance({ member, isOnline }: { member: Member; isOnline: bo
         />
         <LatestProgress description="Restoring cluster member" location={name} cancel="Cancel the restore" />
       </DialogAction>
-    </div>
+    </>
   );
 }
 
@@ -86,7 +98,7 @@ function Preview({ member }: { member: string }) {
         value={mode}
         onChange={(event) => setMode(event.target.value)}
         options={[
-          ["", "As their cluster.evacuate says"],
+          ["", "As each instance is configured"],
           ["live-migrate", "Move them with their processes"],
           ["migrate", "Move and restart them"],
           ["stop", "Stop them"],

@@ -1,5 +1,6 @@
 /** The pages of forwards and load balancers, which both pass connections from a listen address to instances. */
 
+import { ArrowRightLeft, HeartPulse, Plus, Split } from "lucide-react";
 import { type ReactNode, useState } from "react";
 import { Link, useNavigate } from "react-router-dom";
 import { call, path, query } from "../api/client";
@@ -131,7 +132,11 @@ export function ListenerList(props: ListProps) {
             label={`${kind.noun}s`}
             rows={rows}
             id={to}
-            empty={<Empty title={`No ${kind.noun}s yet`}>{kind.purpose}</Empty>}
+            empty={
+              <Empty icon={Split} title={`No ${kind.noun}s yet`}>
+                {kind.purpose}
+              </Empty>
+            }
             columns={[
               { title: "Listen address", render: (row) => <Link to={link(to(row))}>{row.listen_address}</Link> },
               { title: "Targets", text: describeTargets },
@@ -157,6 +162,7 @@ function CreateListener({ kind, network, isPerMember }: ListProps) {
   return (
     <DialogAction
       label={`Create ${kind.noun}`}
+      icon={Plus}
       submit="Create"
       kind="primary"
       title={`Create a ${kind.noun}`}
@@ -232,7 +238,7 @@ function BackendHealth({ url }: { url: string }) {
           )}
           id={(row) => `${row.name} ${row.protocol} ${row.port}`}
           empty={
-            <Empty title="No backend is being checked">
+            <Empty icon={HeartPulse} title="No backend is being checked">
               That takes a port with a backend, and the key <code>healthcheck</code>.
             </Empty>
           }
@@ -269,17 +275,19 @@ export function ExternalAddresses() {
             title: "Status",
             render: (row) => (
               <>
-                <Badge>{row.status}</Badge> <span className="muted">{row.message}</span>
+                <Badge>{row.status}</Badge>
+                <small className="subtitle">{row.message}</small>
               </>
             ),
           },
-          { title: "Held by", text: (row) => row.location },
+          { title: "Held by", text: (row) => row.location, minor: true },
           { title: "Project", text: (row) => row.project, minor: true },
         ]}
         actions={({ address, location }) =>
           isAdmin && (
             <DialogAction
               label="Move"
+              icon={ArrowRightLeft}
               name={`Move ${address}`}
               title={`Move address ${address}?`}
               done={`Moved ${address}`}

@@ -1,10 +1,12 @@
 /** The pages of networks, ACLs and allocated addresses. */
 
+import { ListFilter, MapPin, Plus, Waypoints } from "lucide-react";
 import { useState } from "react";
 import { call, path, query } from "../api/client";
 import { useApi } from "../api/live";
 import type { Acl, Allocation, Network } from "../api/types";
 import * as urls from "../api/urls";
+import { type ConfigField, ConfigFields } from "../components/ConfigFields";
 import { type RowField, Rows } from "../components/Rows";
 import { Table } from "../components/Table";
 import { DialogAction, type Values } from "../components/actions";
@@ -23,7 +25,7 @@ import {
   createOnMembers,
   membersOf,
 } from "./provisioning";
-import { Create, DESCRIPTION, DetailPage, ListPage, ObjectLink, USED_BY } from "./resource";
+import { Create, DetailPage, ListPage, ObjectLink, USED_BY } from "./resource";
 
 /** Seconds between readings of the addresses, because DHCP leases cause no events. */
 const LEASE_SECONDS = 30;
@@ -32,17 +34,17 @@ export function Networks() {
   return (
     <ListPage<Network>
       title="Networks"
+      icon={Waypoints}
       url={urls.networks.all}
       filter={(row) => row.managed}
       name={(row) => row.name}
       to={(row) => path`/networks/${row.name}`}
       columns={[
-        { title: "Type", text: (row) => row.type, minor: true },
+        { title: "Type", text: (row) => TYPES[row.type]?.[0] ?? row.type, minor: true },
         { title: "Status", text: (row) => row.status, render: (row) => <Badge>{row.status}</Badge> },
         { title: "IPv4", text: (row) => row.config["ipv4.address"] ?? "" },
         { title: "IPv6", text: (row) => row.config["ipv6.address"] ?? "", minor: true },
-        DESCRIPTION,
-        USED_BY,
+        { ...USED_BY, minor: true },
       ]}
       purpose="A managed network gives instances addresses and names."
       actions={useScope().may("create", "networks") && <CreateNetwork />}
@@ -82,6 +84,7 @@ export function CreateNetwork() {
   return (
     <DialogAction
       label="Create network"
+      icon={Plus}
       submit="Create"
       kind="primary"
       title="Create a network"
@@ -145,12 +148,47 @@ function InterfaceChoice({ type, member, suffix, devices, problem }: MemberRow &
   );
 }
 
+const LIST = "Separate several with commas";
+/** The fields of all types of networks. Each type shows those whose keys it has. */
+const FIELDS: Record<string, ConfigField[]> = {
+  IPv4: [
+    { key: "ipv4.address", label: "IPv4 gateway and subnet", help: 'Such as 10.20.0.1/24, or "none"' },
+    {
+      key: "ipv4.dhcp.ranges",
+      label: "Addresses for instances",
+      placeholder: "The whole subnet",
+      help: "Such as 10.20.0.100-10.20.0.200",
+    },
+    { key: "ipv4.dhcp", label: "Hand out IPv4 addresses with DHCP" },
+    { key: "ipv4.nat", label: "Let instances connect to the outside, through IPv4 NAT" },
+  ],
+  IPv6: [
+    { key: "ipv6.address", label: "IPv6 gateway and subnet", help: 'Such as fd42:1::1/64, or "none"' },
+    { key: "ipv6.dhcp", label: "Offer DHCPv6" },
+    { key: "ipv6.nat", label: "Let instances connect to the outside, through IPv6 NAT" },
+  ],
+  DNS: [
+    { key: "dns.domain", label: "DNS domain", help: "Instances find each other as NAME.DOMAIN" },
+    { key: "dns.nameservers", label: "DNS servers", placeholder: "The gateway", help: LIST },
+    { key: "dns.search", label: "Search domains", help: LIST },
+  ],
+  Link: [
+    { key: "parent", label: "Interface of the host" },
+    { key: "bridge.external_interfaces", label: "Interfaces of the host", placeholder: "None", help: LIST },
+    { key: "vlan", label: "VLAN", placeholder: "None" },
+    { key: "mtu", label: "MTU", placeholder: "Automatic", help: "The largest packet, in bytes" },
+    { key: "bridge.mtu", label: "MTU", placeholder: "Automatic", help: "The largest packet, in bytes" },
+    { key: "security.acls", label: "ACLs that filter the traffic", placeholder: "None", help: LIST },
+  ],
+};
+
 export function NetworkDetail() {
   const [name] = useNames();
   const url = useScope().api(urls.networks.one(name));
-  const { isAdmin, hasOwnNetworks } = useScope();
+  const { isAdmin, isClustered, hasOwnNetworks } = useScope();
   const [target, control] = useMemberChoice();
-  const type = useApi<Network>(url).data?.type ?? "";
+  const network = useApi<Network>(url).data;
+  const type = network?.type ?? "";
   const kinds = [FORWARD, LOAD_BALANCER].filter(
     (kind) => (isAdmin || hasOwnNetworks) && kind.networkTypes.includes(type),
   );
@@ -164,6 +202,9 @@ export function NetworkDetail() {
       url={url}
       editUrl={query(url, { target })}
       above={type !== "overlay" && control}
+      badge={network && <Badge>{network.status}</Badge>}
+      subtitle={TYPES[type] && `${TYPES[type].join(" network. ")}.`}
+      keysApart
       entity={`network-${type}`}
       fields={["description", "config"]}
       sections={kinds.map((kind) => ({
@@ -171,7 +212,17 @@ export function NetworkDetail() {
         path: kind.path,
         element: <ListenerList key={kind.path} kind={kind} network={name} isPerMember={type !== "overlay"} />,
       }))}
-    />
+    >
+      {(value, change) => (
+        <ConfigFields
+          entity={`network-${type}`}
+          groups={FIELDS}
+          scope={isClustered ? (target ? "local" : "global") : undefined}
+          config={value.config}
+          onChange={(config) => change({ config })}
+        />
+      )}
+    </DetailPage>
   );
 }
 
@@ -180,17 +231,17 @@ export function Acls() {
   return (
     <ListPage<Acl>
       title="ACLs"
+      icon={ListFilter}
       plural="ACLs"
       url={urls.acls.all}
       name={(row) => row.name}
       to={(row) => path`/acls/${row.name}`}
       columns={[
-        DESCRIPTION,
         { title: "Ingress rules", text: (row) => String(row.ingress.length) },
         { title: "Egress rules", text: (row) => String(row.egress.length) },
         USED_BY,
       ]}
-      purpose="An ACL filters the traffic of the networks and NICs that name it in security.acls."
+      purpose="An ACL filters the traffic of the networks and NICs to which it is applied."
       actions={
         may("create", "network_acls") && (
           <Create noun="network ACL" run={(body) => call("POST", api(urls.acls.all), body)} />
@@ -243,6 +294,8 @@ export function AclDetail() {
   );
 }
 
+const addressOf = (row: Allocation) => row.addresses.replace(/\/(32|128)$/, "");
+
 export function Addresses() {
   return (
     <Page title="Addresses">
@@ -253,9 +306,17 @@ export function Addresses() {
             rows={rows.map((row, index) => ({ ...row, index }))}
             id={(row) => String(row.index)}
             searchable
-            empty={<Empty title="No addresses yet">Those of networks, instances and forwards appear here.</Empty>}
+            empty={
+              <Empty icon={MapPin} title="No addresses yet">
+                Those of networks, instances and forwards appear here.
+              </Empty>
+            }
             columns={[
-              { title: "Address", text: (row) => row.addresses.replace(/\/(32|128)$/, "") },
+              {
+                title: "Address",
+                text: addressOf,
+                render: (row) => <span className="anywhere">{addressOf(row)}</span>,
+              },
               { title: "Used by", text: (row) => row.used_by, render: (row) => <ObjectLink url={row.used_by} /> },
               { title: "Network", text: (row) => row.network, minor: true },
               { title: "NAT", text: (row) => (row.nat ? "Yes" : "No"), minor: true },

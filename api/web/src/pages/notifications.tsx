@@ -1,24 +1,27 @@
 /** The pages of notification channels. */
 
+import { Bell, Send } from "lucide-react";
 import { useState } from "react";
 import { call, path } from "../api/client";
 import { useApi } from "../api/live";
 import type { NotificationChannel } from "../api/types";
 import * as urls from "../api/urls";
 import { Action } from "../components/actions";
-import { Badge, Facts, Input, Notice, Select } from "../components/basics";
+import { Ago, Badge, Facts, Input, Notice, Select } from "../components/basics";
 import { useNames } from "../context";
 import * as format from "../format";
 import { Create, DetailPage, ListPage } from "./resource";
 
 /** Seconds between readings of the status. A delivery causes no event. */
 const SAMPLE = 10;
+const TYPES: Record<string, string> = { webhook: "Webhook", email: "Email" };
 const TYPED_KEYS = /^(webhook|smtp|email)\./;
 
 export function TestChannel({ name }: { name: string }) {
   return (
     <Action
       label="Send test"
+      icon={Send}
       name={`Send test to ${name}`}
       done={`The receiver of ${name} accepted the test message`}
       run={() => call("POST", urls.notificationChannels.test(name))}
@@ -30,18 +33,27 @@ export function NotificationChannels() {
   return (
     <ListPage<NotificationChannel>
       title="Notifications"
+      icon={Bell}
       plural="notification channels"
       url={urls.notificationChannels.all}
       sample={SAMPLE}
       name={(row) => row.name}
       to={(row) => path`/notifications/${row.name}`}
       columns={[
-        { title: "Type", text: (row) => row.type },
-        { title: "Status", text: (row) => row.status, render: (row) => <Badge>{row.status}</Badge> },
-        { title: "Last message", text: (row) => format.time(row.last_sent_at), minor: true },
-        { title: "Error", text: (row) => row.error, minor: true },
-        { title: "Actions", render: (row) => <TestChannel name={row.name} /> },
+        { title: "Type", text: (row) => TYPES[row.type], minor: true },
+        {
+          title: "Status",
+          text: (row) => `${row.status} ${row.error}`,
+          render: (row) => (
+            <>
+              <Badge>{row.status}</Badge>
+              <small className="subtitle">{row.error}</small>
+            </>
+          ),
+        },
+        { title: "Last message", render: (row) => <Ago time={row.last_sent_at} />, minor: true },
       ]}
+      rowActions={(row) => <TestChannel name={row.name} />}
       purpose="A channel sends warnings, failovers and the loss of quorum to a webhook or by email."
       actions={<CreateChannel />}
     />
@@ -71,7 +83,7 @@ function ChannelFields() {
       <Select
         label="Type"
         name="type"
-        options={["webhook", "email"]}
+        options={Object.entries(TYPES)}
         value={type}
         onChange={(event) => setType(event.target.value)}
       />
@@ -121,7 +133,7 @@ export function NotificationChannelDetail() {
             {channel.error && <Notice kind="bad">Messages are not delivered: {channel.error}</Notice>}
             <Facts
               items={[
-                ["Type", channel.type],
+                ["Type", TYPES[channel.type]],
                 ["Status", <Badge key="status">{channel.status}</Badge>],
                 ["Last message", format.time(channel.last_sent_at)],
               ]}

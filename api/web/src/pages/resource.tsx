@@ -1,21 +1,28 @@
 /** The list page and the detail page that most kinds of objects share. */
 
+import { Link2Off, type LucideIcon, Plus } from "lucide-react";
 import { type ComponentProps, type ReactNode, useState } from "react";
 import { Link, Route, Routes, useNavigate } from "react-router-dom";
 import { call } from "../api/client";
 import { useApi } from "../api/live";
 import type { Config, Named } from "../api/types";
 import { Editor } from "../components/Editor";
+import { Menu } from "../components/Menu";
 import { type Column, Table } from "../components/Table";
 import { Delete, DialogAction, type Values } from "../components/actions";
 import { Empty, Input, Load, Page, Tabs } from "../components/basics";
 import { KeysForm } from "../components/keys";
 import { useScope } from "../context";
+import { count } from "../format";
+import { objectAt } from "../objects";
 import type { Kind } from "../rights";
 import { HistoryList } from "./History";
+import "./resource.css";
 
 interface ListProps<T> {
   title: string;
+  /** Shown while the list is empty. */
+  icon: LucideIcon;
   /** The title within a sentence. */
   plural?: string;
   url: string;
@@ -27,13 +34,17 @@ interface ListProps<T> {
   columns: Column<T>[];
   filter?: (row: T) => boolean;
   actions?: ReactNode;
-  /** What these objects are for, shown while there are none. */
+  rowActions?: (row: T) => ReactNode;
+  /** What these objects are for. */
   purpose: string;
   children?: ReactNode;
 }
 
-export function ListPage<T>({
+const descriptionOf = (row: { description?: string }) => row.description ?? "";
+
+export function ListPage<T extends object>({
   title,
+  icon,
   plural = title.toLowerCase(),
   url,
   sample,
@@ -42,12 +53,13 @@ export function ListPage<T>({
   columns,
   filter = () => true,
   actions,
+  rowActions,
   purpose,
   children,
 }: ListProps<T>) {
   const { api, link } = useScope();
   return (
-    <Page title={title} actions={actions}>
+    <Page title={title} subtitle={purpose} actions={actions}>
       <Load from={useApi<T[]>(api(url, { recursion: 1 }), sample)}>
         {(rows) => (
           <Table
@@ -55,9 +67,20 @@ export function ListPage<T>({
             rows={rows.filter(filter)}
             id={to}
             searchable
-            empty={<Empty title={`No ${plural} yet`}>{purpose}</Empty>}
+            keywords={descriptionOf}
+            actions={rowActions}
+            empty={<Empty icon={icon} title={`No ${plural} yet`} />}
             columns={[
-              { title: "Name", text: name, render: (row) => <Link to={link(to(row))}>{name(row)}</Link> },
+              {
+                title: "Name",
+                text: name,
+                render: (row) => (
+                  <>
+                    <Link to={link(to(row))}>{name(row)}</Link>
+                    <small className="subtitle">{descriptionOf(row)}</small>
+                  </>
+                ),
+              },
               ...columns,
             ]}
           />
@@ -68,8 +91,11 @@ export function ListPage<T>({
   );
 }
 
-export const DESCRIPTION: Column<Named> = { title: "Description", text: (row) => row.description, minor: true };
-export const USED_BY: Column<Named> = { title: "Used by", text: (row) => String(row.used_by?.length ?? 0) };
+export const USED_BY: Column<Named> = {
+  title: "Used by",
+  number: (row) => row.used_by?.length ?? 0,
+  render: ({ used_by }) => (used_by?.length ? count(used_by.length, "object") : <span className="muted">Nothing</span>),
+};
 
 interface CreateProps {
   noun: string;
@@ -89,6 +115,7 @@ export function Create({ noun, entity, run, children }: CreateProps) {
   return (
     <DialogAction
       label={`Create ${noun}`}
+      icon={Plus}
       submit="Create"
       kind="primary"
       title={`Create a ${noun}`}
@@ -118,7 +145,11 @@ interface DetailProps extends Omit<ComponentProps<typeof Editor>, "url"> {
   mayDelete?: boolean;
   /** What a deletion destroys. */
   consequence?: string;
+  badge?: ReactNode;
+  subtitle?: ReactNode;
   actions?: ReactNode;
+  /** The less likely actions. Delete joins them in a menu. */
+  menu?: ReactNode;
   above?: ReactNode;
   below?: ReactNode;
   /** Further tabs. */
@@ -135,7 +166,10 @@ export function DetailPage({
   kind,
   mayDelete,
   consequence,
+  badge,
+  subtitle,
   actions,
+  menu,
   above,
   below,
   sections = [],
@@ -157,17 +191,27 @@ export function DetailPage({
   const loaded = useApi<Partial<Named>>(url);
   const isShown = ([, suffix]: string[]) =>
     suffix === "/history" ? isAdmin : !suffix || loaded.data?.used_by !== undefined;
+  const deletion = loaded.data && (mayDelete ?? allows("delete")) && (
+    <Delete noun={noun} name={name} run={remove} usesTrash={noun === "volume"}>
+      {consequence}
+    </Delete>
+  );
   return (
     <Page
       title={name}
       parent={parent}
+      badge={badge}
+      subtitle={subtitle}
       actions={
         <>
           {actions}
-          {loaded.data && (mayDelete ?? allows("delete")) && (
-            <Delete noun={noun} name={name} run={remove} usesTrash={noun === "volume"}>
-              {consequence}
-            </Delete>
+          {menu ? (
+            <Menu>
+              {menu}
+              {deletion}
+            </Menu>
+          ) : (
+            deletion
           )}
         </>
       }
@@ -202,12 +246,14 @@ export function DetailPage({
 
 /** The object at a URL of the API, with a link if it has a page. */
 export function ObjectLink({ url }: { url: string }) {
-  // The server has encoded the name already.
-  const page = url.replace("/1.0", "").replace(/^\/network-acls/, "/acls");
-  const hasPage = /^\/(instances|profiles|images|acls|placement-groups|networks(\/[^/]+\/[\w-]+)?)\/[^/?]+(\?.*)?$/;
-  const own = `?project=${useScope().project}`;
-  const text = decodeURIComponent(url.slice("/1.0/".length, url.endsWith(own) ? -own.length : undefined));
-  return hasPage.test(page) ? <Link to={page}>{text}</Link> : text;
+  const { kind, name, project, page } = objectAt(url);
+  const isForeign = project !== useScope().project && project !== "";
+  return (
+    <>
+      {page ? <Link to={page}>{name}</Link> : name}
+      <small className="subtitle">{isForeign ? `${kind} of project ${project}` : kind}</small>
+    </>
+  );
 }
 
 function UsedBy({ urls }: { urls: string[] }) {
@@ -216,7 +262,7 @@ function UsedBy({ urls }: { urls: string[] }) {
       label="users"
       rows={urls}
       id={(url) => url}
-      empty={<Empty title="Nothing uses it" />}
+      empty={<Empty icon={Link2Off} title="Nothing uses it" />}
       columns={[{ title: "Object", render: (url) => <ObjectLink url={url} /> }]}
     />
   );

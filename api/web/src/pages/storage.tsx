@@ -1,5 +1,6 @@
 /** The pages of storage pools and custom volumes. */
 
+import { ArrowRightLeft, Copy, Database, HardDrive, Plus } from "lucide-react";
 import { useQueries } from "@tanstack/react-query";
 import { useState } from "react";
 import { useNavigate } from "react-router-dom";
@@ -25,7 +26,7 @@ import {
   createOnMembers,
   membersOf,
 } from "./provisioning";
-import { DESCRIPTION, DetailPage, ListPage, USED_BY } from "./resource";
+import { DetailPage, ListPage, USED_BY } from "./resource";
 
 /** Seconds between readings of the usage, whose changes cause no events. */
 const USAGE_SECONDS = 30;
@@ -83,6 +84,7 @@ export function Pools() {
   return (
     <ListPage<Pool>
       title="Pools"
+      icon={Database}
       url={urls.pools.all}
       name={(row) => row.name}
       to={(row) => path`/pools/${row.name}`}
@@ -90,7 +92,6 @@ export function Pools() {
         { title: "Driver", text: (row) => row.driver, minor: true },
         { title: "Status", text: (row) => row.status, render: (row) => <Badge>{row.status}</Badge> },
         { title: "Usage", render: (row) => <FullestMember pool={row} /> },
-        DESCRIPTION,
         { ...USED_BY, minor: true },
       ]}
       purpose="Instances and volumes keep their files in a storage pool."
@@ -121,6 +122,7 @@ export function CreatePool() {
   return (
     <DialogAction
       label="Create pool"
+      icon={Plus}
       submit="Create"
       kind="primary"
       title="Create a pool"
@@ -257,16 +259,12 @@ export function PoolDetail() {
       editUrl={query(url, { target })}
       above={
         <>
-          <Facts
-            items={[
-              ["Driver", pool?.driver],
-              ["Status", pool && <Badge>{pool.status}</Badge>],
-            ]}
-          />
           {pool && <PoolSpace pool={pool} />}
           {control}
         </>
       }
+      badge={pool && <Badge>{pool.status}</Badge>}
+      subtitle={pool && `Storage pool with the driver ${pool.driver}`}
       entity="storage-pool"
       fields={["description", "config"]}
       consequence="Its storage is released on every member."
@@ -282,6 +280,7 @@ export function Volumes() {
   return (
     <ListPage<Volume>
       title="Volumes"
+      icon={HardDrive}
       url={urls.volumes.all}
       filter={(row) => row.type === "custom" && !row.name.includes("/")}
       name={(row) => row.name}
@@ -290,7 +289,6 @@ export function Volumes() {
         { title: "Pool", text: (row) => row.pool },
         ...(isClustered ? [{ title: "Member", text: (row: Volume) => row.location, minor: true }] : []),
         { title: "Usage", render: (row) => <VolumeUsage pool={row.pool} volume={row} /> },
-        DESCRIPTION,
         { ...USED_BY, minor: true },
       ]}
       purpose="A custom volume holds data independently of the instances to which it is attached."
@@ -364,6 +362,7 @@ function CreateVolume() {
   return (
     <DialogAction
       label="Create volume"
+      icon={Plus}
       submit="Create"
       kind="primary"
       title="Create a volume"
@@ -423,7 +422,7 @@ function CopyVolume({ pool, volume }: VolumeProps) {
       },
     );
   return (
-    <DialogAction label="Copy" title={`Copy volume ${volume.name}`} done="Copied the volume" run={copy}>
+    <DialogAction label="Copy" icon={Copy} title={`Copy volume ${volume.name}`} done="Copied the volume" run={copy}>
       <TransferFields pool={pool} volume={volume} name={`${volume.name}-copy`} />
       <Check label="Include the snapshots" name="snapshots" defaultChecked />
     </DialogAction>
@@ -444,7 +443,13 @@ function MoveVolume({ pool, volume }: VolumeProps) {
     navigate(query("/volumes", { project: text("project") }), { replace: true });
   };
   return (
-    <DialogAction label="Move" title={`Move or rename volume ${volume.name}`} done="Moved the volume" run={move}>
+    <DialogAction
+      label="Move"
+      icon={ArrowRightLeft}
+      title={`Move or rename volume ${volume.name}`}
+      done="Moved the volume"
+      run={move}
+    >
       {!!volume.used_by.length && (
         <Notice kind="warn">It is attached. To go to another member or project, it must be detached first.</Notice>
       )}
@@ -459,6 +464,7 @@ export function VolumeDetail() {
   const target = member === NO_MEMBER ? undefined : member;
   const { api, may } = useScope();
   const volume = useApi<Volume>(api(url, { target })).data;
+  const mayEdit = volume !== undefined && may("edit", "storage_volumes");
   return (
     <DetailPage
       noun="volume"
@@ -467,15 +473,8 @@ export function VolumeDetail() {
       parent={["Volumes", "/volumes"]}
       base={path`/volumes/${pool}/${member}/${name}`}
       url={api(url, { target })}
-      actions={
-        volume &&
-        may("edit", "storage_volumes") && (
-          <>
-            {may("create", "storage_volumes") && <CopyVolume pool={pool} volume={volume} />}
-            <MoveVolume pool={pool} volume={volume} />
-          </>
-        )
-      }
+      actions={mayEdit && may("create", "storage_volumes") && <CopyVolume pool={pool} volume={volume} />}
+      menu={mayEdit && <MoveVolume pool={pool} volume={volume} />}
       entity="storage-volume"
       fields={["description", "config"]}
       above={
