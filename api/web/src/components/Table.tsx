@@ -30,8 +30,6 @@ interface Props<T> {
   actions?: (row: T) => ReactNode;
   /** Makes rows selectable, and renders the buttons for the selected ones. */
   bulk?: (rows: T[]) => ReactNode;
-  /** Keeps the rows with the same name together, below a heading. */
-  group?: { name: (row: T) => string; heading: (name: string) => ReactNode };
   /** Folds the rows with the same key into one row, which shows each column's `summary`. The key "" folds nothing. */
   nest?: {
     key: (row: T) => string;
@@ -46,7 +44,7 @@ const collator = new Intl.Collator(undefined, { numeric: true });
 
 /** A table with search, sorting, pages and selection. */
 export function Table<T>(props: Props<T>) {
-  const { label, rows, columns, id, empty, searchable, keywords, actions, bulk, group, nest } = props;
+  const { label, rows, columns, id, empty, searchable, keywords, actions, bulk, nest } = props;
   const [linked, setLinked] = useParameter("search");
   // The URL changes later than the input must.
   const [search, setSearch] = useState(searchable ? linked : "");
@@ -65,7 +63,6 @@ export function Table<T>(props: Props<T>) {
   if (key) shown.sort((a, b) => order.sign * collator.compare(key(a), key(b)));
   const number = columns[order.column]?.number;
   if (number) shown.sort((a, b) => order.sign * ((number(a) ?? -1) - (number(b) ?? -1)));
-  if (group) shown.sort((a, b) => collator.compare(group.name(a), group.name(b)));
   const keyOf = (row: T) => nest?.key(row) ?? "";
   const entries = groupBy(shown, keyOf);
   const pages = Math.ceil(entries.length / PAGE);
@@ -134,13 +131,13 @@ export function Table<T>(props: Props<T>) {
       </button>
     );
     return (
-      <>
+      <Fragment key={`nest ${nestKey}`}>
         <tr>
           {checkbox(nest!.name(all), matches)}
           {cells((column) => column.summary?.(all), nest!.actions?.(all), fold)}
         </tr>
         {isOpen && matches.map(plainRow)}
-      </>
+      </Fragment>
     );
   };
 
@@ -208,18 +205,9 @@ export function Table<T>(props: Props<T>) {
               </tr>
             </thead>
             <tbody>
-              {entries.slice(page * PAGE, (page + 1) * PAGE).map((entry, index, all) => (
-                <Fragment key={keyOf(entry[0]) ? `nest ${keyOf(entry[0])}` : id(entry[0])}>
-                  {group && (!index || group.name(all[index - 1][0]) !== group.name(entry[0])) && (
-                    <tr className="group">
-                      <th scope="rowgroup" colSpan={columns.length + Number(!!bulk) + Number(hasActions)}>
-                        {group.heading(group.name(entry[0]))}
-                      </th>
-                    </tr>
-                  )}
-                  {keyOf(entry[0]) ? nestedRows(entry) : plainRow(entry[0])}
-                </Fragment>
-              ))}
+              {entries
+                .slice(page * PAGE, (page + 1) * PAGE)
+                .map((entry) => (keyOf(entry[0]) ? nestedRows(entry) : plainRow(entry[0])))}
             </tbody>
           </table>
         </div>

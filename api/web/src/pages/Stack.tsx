@@ -8,6 +8,7 @@ import { useApi } from "../api/live";
 import type { BackupSubject, FailoverStatus, Instance, InstanceState } from "../api/types";
 import * as urls from "../api/urls";
 import { Endpoints } from "../components/Endpoints";
+import { LogView } from "../components/LogView";
 import { USAGE_SECONDS } from "../components/MemberCard";
 import { Menu } from "../components/Menu";
 import { StackActions } from "../components/StackActions";
@@ -98,6 +99,7 @@ function Loaded({ name, instances }: { name: string; instances: Instance[] }) {
       <Tabs base={path`/stacks/${name}`} tabs={tabs} />
       <Routes>
         <Route index element={overview} />
+        <Route path="logs" element={<LogView instances={instances} />} />
         <Route path="backups" element={<BackupsOf kind="stack" name={name} />} />
       </Routes>
     </Page>
