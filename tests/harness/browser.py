@@ -199,12 +199,16 @@ class Ui:
 
 
 def page_paths(member: Daemon, instance: str, volume: str) -> list[str]:
-    """Return a path for each page of the UI. The cluster needs an image, a certificate, `lxdbr0` and these objects."""
+    """Return a path for each page of the UI.
+
+    The cluster needs an image, a certificate, `lxdbr0`, a stack `shop` and these objects.
+    """
     image, certificate = (member.get(f"/1.0/{kind}")[0].removeprefix("/1.0") for kind in ("images", "certificates"))
     tabs = ("", "/terminal", "/console", "/logs", "/snapshots", "/backups", "/devices", "/configuration", "/history")
     return [
         *("/home", "/settings/keys", "/manual/failover"),
-        *("/cluster", f"/cluster/{member.name}", "/risks", "/instances", "/launch"),
+        *("/cluster", f"/cluster/{member.name}", f"/cluster/{member.name}/settings", "/risks", "/instances", "/launch"),
+        *("/stacks/shop", "/stacks/shop/logs", "/stacks/shop/backups"),
         *(f"/instances/{instance}{tab}" for tab in tabs),
         f"/instances/{instance}/files",
         *("/images", image, "/profiles", "/profiles/default", "/profiles/default/used-by"),

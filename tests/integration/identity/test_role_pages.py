@@ -25,7 +25,7 @@ def member(cluster: Cluster, cluster_fingerprint: str) -> Iterator[Daemon]:
     member = cluster[1]
     member.patch("/1.0", {"config": {"trash.retention": "1d"}})
     create(member, "default", "web", cluster_fingerprint, "m2", start=True)
-    create(member, "default", "other")
+    create(member, "default", "other", config={"stack.name": "shop"})
     create(member, "default", "deleted")
     member.delete("/1.0/instances/deleted")
     member.post("/1.0/instances/web/snapshots", {"name": "first"})
@@ -105,7 +105,17 @@ def test_one_form_grants_a_terminal_until_it_is_revoked(member: Daemon, alice: C
         pytest.param(
             {"role": "operator", "instance": "web"},
             OF_INSTANCE,
-            READING | {"Cancel", "Start", "Restart", "Stop", "Export", "Create snapshot", "Delete snapshot first"},
+            READING
+            | {
+                "Cancel",
+                "Start",
+                "Restart",
+                "Stop",
+                "Export",
+                "Create snapshot",
+                "Delete snapshot first",
+                "More actions for web",
+            },
             id="instance-operator",
         ),
     ],
@@ -129,6 +139,7 @@ def test_no_page_offers_or_requests_what_is_forbidden(
             expect(ui.page.get_by_role("menu")).to_have_count(0)
         if path.endswith("/files") and "Upload" in buttons:
             offered = {name for name in offered if not name.startswith("Download ")}
+        offered = {name for name in offered if not name.startswith("Contents of stack")}
         assert offered - {"Explain access", "Check now"} <= buttons, path
     ui.button("Search everything").click()
     expect(ui.page.get_by_role("dialog").get_by_role("status")).to_be_empty()

@@ -20,6 +20,7 @@ from tests.harness.receivers import receivers
 from tests.harness.restricted import Client
 
 MARKUP = "<img id=injected src=x onerror=alert(1)><script>alert(2)</script>"
+DB_STATE = "GET /1.0/instances/db/state?project=default"
 DELETED = "status of 404"
 """The error of a page that reads its object again just after the deletion."""
 
@@ -178,12 +179,14 @@ def test_every_page_is_accessible_and_shows_markup_as_text(
 ) -> None:
     member = cluster[1]
     create(member, "default", "web", cluster_fingerprint, "m2", description=MARKUP, start=True)
+    create(member, "default", "shop-db", description=MARKUP, config={"stack.name": "shop"})
     member.post("/1.0/instances/web/snapshots", {"name": "first"})
     member.post("/1.0/storage-pools/default/volumes/custom", {"name": "data", "description": MARKUP})
     member.lxc("exec", "web", "--", "sh", "-c", f"echo '{MARKUP}' > /dev/console")
     within(30, "the log", lambda: b"injected" in member.request("GET", "/1.0/instances/web/console")[2])
     Client.generate(tmp_path / "client").trust([member], None)
     with_markup = {"/instances", "/instances/web", "/instances/web/console", "/instances/web/logs", "/volumes"}
+    with_markup.add("/stacks/shop")
     violations = []
     for path in page_paths(member, "web", "data"):
         ui.go(path)
@@ -295,15 +298,15 @@ def test_tenant_manages_its_network(browser: Browser, cluster: Cluster, tmp_path
         assert ui.accessibility_violations() == []
 
         ui.go("/addresses")
-        expect(ui.page.get_by_role("row", name=target).filter(has_text="instances/web")).to_be_visible()
-        ui.follow("networks/lan/forwards/10.94.0.200")
+        expect(ui.page.get_by_role("row", name=target).filter(has_text="webInstance")).to_be_visible()
+        ui.follow("10.94.0.200")
         ui.confirm("Delete forward 10.94.0.200")
         ui.see("No forwards yet")
 
         ui.go("/placement-groups")
         ui.confirm("Create placement group", {"Name": "together", "Policy": "compact"})
         ui.follow("together")
-        expect(ui.field("policy")).to_have_value("compact")
+        expect(ui.field("Policy")).to_have_value("compact")
         assert ui.take_errors(DELETED, r"status of 503.*/state") == []
 
 
@@ -361,7 +364,7 @@ def test_offsite_backup_from_the_target_to_the_restore(
     ui.go("/instances/web/backups")
     ui.button("Back up instance web to far").click()
     stored = ui.page.get_by_role("table", name="backups", exact=True)
-    expect(stored).to_contain_text("OK")
+    expect(stored).to_contain_text("just now")
     assert ui.accessibility_violations() == []
     id = member.get("/1.0/offsite-backups?recursion=1&name=web")[0]["id"]
     write_note(member, "default", "web", "changed")
@@ -381,16 +384,17 @@ def test_offsite_backup_from_the_target_to_the_restore(
     member.delete("/1.0/instances/copy")
     overwrite({"How": "replace"}, "Overwrite instance web of project default on m2, after taking a snapshot")
     assert read_note(member, "default", "web") == "saved"
-    ui.button(f"Test backup {id} of instance web").click()
+    menu = f"More actions for backup {id} of instance web"
+    ui.choose("Test", menu)
     ui.fill({"Command": "cat /note"}, dialog)
     dialog.get_by_role("button").last.click()
     expect(dialog).to_contain_text("The test has passed.saved")
     ui.button("Close").click()
-    ui.confirm(f"Delete backup {id} of instance web")
-    expect(ui.button(f"Delete backup {id} of instance web")).to_have_count(0)
+    ui.confirm("Delete", menu=menu)
+    expect(ui.button(menu)).to_have_count(0)
 
     ui.go("/backup-targets/far")
-    ui.button("Verify").click()
+    ui.choose("Verify")
     ui.see("The data in far is intact")
     ui.button("Edit").click()
     add_key(ui, "limits.upload", "64kbit")
@@ -413,7 +417,7 @@ def test_offsite_backup_from_the_target_to_the_restore(
         member.request("GET", f"/1.0/operations/{operation['id']}/wait")
 
     ui.go("/backup-targets/far")
-    ui.confirm("Remove")
+    ui.confirm("Remove", menu="More actions")
     ui.see("No backup targets yet")
     assert ui.take_errors(DELETED) == []
 
@@ -460,6 +464,91 @@ def test_evacuate_and_restore(ui: Ui, cluster: Cluster, cluster_fingerprint: str
 
 
 @pytest.mark.release
+def test_stack_is_one_row_and_is_operated_in_order(ui: Ui, cluster: Cluster, cluster_fingerprint: str) -> None:
+    api = cluster[1]
+    db = {"boot.autostart.priority": "10", "user.compose.service": "db", "healthcheck.command": "test -e /ready"}
+    db |= {"healthcheck.interval": "1", "healthcheck.start_period": "600", "user.compose.stop_grace_period": "1"}
+    app = {"user.compose.service": "app", "user.compose.depends_on": '{"db": ["service_healthy", false]}'}
+    for name, config in (("app", app | {"user.compose.stop_grace_period": "1"}), ("db", db)):
+        create(api, "default", name, cluster_fingerprint, "m2", config=config | {"stack.name": "shop"})
+    ui.go("/instances")
+    rows = ui.page.get_by_role("table", name="instances").locator("tbody tr")
+    expect(rows).to_have_text([re.compile("shopStack of 2 servicesStopped")])
+    ui.field("Search instances").fill("db")
+    expect(rows.get_by_role("link")).to_have_text(["shop", "db"])
+    ui.field("Search instances").fill("")
+    ui.field("Select stack shop").check()
+    ui.see("2 selected")
+    ui.button("Contents of stack shop").click()
+    expect(rows.get_by_role("link")).to_have_text(["shop", "app", "db"])
+    assert ui.accessibility_violations() == []
+
+    ui.follow("shop")
+    ui.button("Start").click()
+    ui.see("1 of 2 running")
+    within(30, "the page checks the health again", lambda: ui.page.evaluate("1") and ui.requests.count(DB_STATE) > 2)
+    assert api.get("/1.0/instances/app")["status"] == "Stopped"
+    write_note(api, "default", "db", "", "/ready")
+    ui.see("2 of 2 running")
+    ui.requests.clear()
+    assert ui.confirm("Stop") == "Stop stack shop?"
+    ui.see("0 of 2 running")
+    stopped = [request.split("/")[3] for request in ui.requests if request.startswith("PUT")]
+    assert list(dict.fromkeys(stopped)) == ["app", "db"]
+    ui.confirm("Move", {"To member": "m3"}, menu="More actions for stack shop")
+    ui.follow("m3")
+    expect(ui.link("shop")).to_be_visible()
+    assert {instance["location"] for instance in api.get("/1.0/instances?recursion=1")} == {"m3"}
+
+
+@pytest.mark.release
+def test_network_form_changes_what_instances_get(ui: Ui, cluster: Cluster, cluster_fingerprint: str) -> None:
+    api = cluster[1]
+    api.post("/1.0/networks", {"name": "lan", "type": "overlay", "config": {"ipv4.address": "10.91.0.1/24"}})
+    ui.go("/networks/lan")
+    ui.fill({"Addresses for instances": "10.91.0.77-10.91.0.77", "DNS domain": "office", "MTU": "huge"})
+    ui.field("Let instances connect to the outside, through IPv4 NAT").uncheck()
+    ui.button("Save").click()
+    expect(ui.page.get_by_role("alert")).to_contain_text("bridge.mtu")
+    ui.fill({"MTU": "1300"})
+    ui.button("Keys").click()
+    expect(ui.field("dns.domain")).to_have_value("office")
+    ui.save()
+    assert api.get("/1.0/networks/lan")["config"]["ipv4.nat"] == "false"
+    nic = {"type": "nic", "name": "eth0", "network": "lan"}
+    create(api, "default", "web", cluster_fingerprint, devices={"eth0": nic}, start=True)
+    assert api.lxc("exec", "web", "--", "cat", "/sys/class/net/eth0/mtu").stdout == b"1300\n"
+    assert "10.91.0.77" in [lease["address"] for lease in api.get("/1.0/networks/lan/leases")]
+    ui.go("/instances")
+    delete_containers(api, "default")
+    api.delete("/1.0/networks/lan")
+    assert ui.take_errors("status of 400", r"status of 503.*/state") == []
+
+
+@pytest.mark.release
+def test_member_form_changes_where_instances_go(ui: Ui, cluster: Cluster) -> None:
+    api = cluster[1]
+    api.post("/1.0/cluster/groups", {"name": "ssd"})
+    before = api.get("/1.0/cluster/members/m3")
+    ui.go("/cluster")
+    ui.choose("Edit settings", "More actions for m3")
+    ui.fill({"New instances": "group", "Failure domain": "cellar"})
+    ui.field("ssd").check()
+    ui.save()
+    try:
+        assert api.get("/1.0/cluster/members/m3")["failure_domain"] == "cellar"
+        for name in ("a", "b", "c"):
+            create(api, "default", name)
+        create(api, "default", "fast", target="@ssd")
+        ui.follow("Overview")
+        expect(ui.page.get_by_role("table", name="instances").get_by_role("link")).to_have_text(["fast"])
+    finally:
+        delete_containers(api, "default")
+        api.put("/1.0/cluster/members/m3", before)
+        api.delete("/1.0/cluster/groups/ssd")
+
+
+@pytest.mark.release
 def test_pages_load_without_quorum_and_recover(ui: Ui, cluster: Cluster) -> None:
     create(cluster[1], "default", "web", target="m2")
     failover.wait_for_voters(cluster)
@@ -499,7 +588,7 @@ def test_deleted_instance_is_restored_from_the_trash(ui: Ui, cluster: Cluster) -
         create(api, "default", "lost", target="m2", config={"user.a": "1", "user.b": "2"})
         ui.go("/instances/lost")
         ui.choose("Delete")
-        ui.see("This can be undone from the trash for up to 7d")
+        ui.see("This can be undone from the trash for up to 7 days")
         ui.page.get_by_role("dialog").get_by_role("button").last.click()
         within(30, "the instance is deleted", lambda: api.get("/1.0/trash"))
         expect(ui.page.get_by_role("heading", name="Instances", exact=True)).to_be_visible()
@@ -515,7 +604,7 @@ def test_deleted_instance_is_restored_from_the_trash(ui: Ui, cluster: Cluster) -
         api.post("/1.0/storage-pools/default/volumes/custom?target=m3", {"name": "scratch"})
         api.delete("/1.0/storage-pools/default/volumes/custom/scratch")
         api.delete("/1.0/instances/found")
-        ui.confirm("Delete volume scratch")  # The list has updated itself.
+        ui.confirm("Delete", menu="More actions for volume scratch")  # The list has updated itself.
         assert [entry["name"] for entry in api.get("/1.0/trash?recursion=1")] == ["found"]
         ui.confirm("Empty trash")
         assert api.get("/1.0/trash") == []

@@ -174,7 +174,7 @@ def test_list_charts_and_project_show_usage(ui: Ui, member: Daemon, cluster_fing
     config = {"healthcheck.command": "true", "healthcheck.interval": "1"}
     create(member, "default", "web", cluster_fingerprint, "m2", config=config, start=True)
     ui.go("/instances")
-    row = re.compile(r"Runningm2Container10\.95\.0\.[\d.]+%[\d.]+ [KM]iBHealthy")
+    row = re.compile(r"RunningHealthym2Container10\.95\.0\.[\d.]+%[\d.]+ [KM]iB")
     expect(ui.page.get_by_role("row", name="web")).to_contain_text(row)
     assert ui.accessibility_violations() == []
     within(60, "there is a history", lambda: len(samples(member, "/1.0/instances/web")) > 5)
@@ -338,9 +338,9 @@ def test_project_is_deleted_with_its_contents(ui: Ui, member: Daemon) -> None:
     create(member, "old", "web", target="m2")
     ui.go("/projects/old")
     with pytest.raises(AssertionError, match='Type "old" to confirm'):
-        ui.confirm("Delete with contents", {"Name of the project": "other"})
+        ui.confirm("Delete with contents", {"Name of the project": "other"}, menu="More actions")
     ui.button("Cancel").click()
-    ui.confirm("Delete with contents", {"Name of the project": "old"})
+    ui.confirm("Delete with contents", {"Name of the project": "old"}, menu="More actions")
     assert "/1.0/projects/old" not in member.get("/1.0/projects")
     assert ui.take_errors("status of 404.*/projects/old") == []
 

@@ -183,7 +183,8 @@ def test_protected_stack_gets_a_fixed_address_that_the_lists_show(ui: Ui, api: D
 
     ui.go("/instances")
     rows = ui.page.get_by_role("table", name="instances").get_by_role("row")
-    expect(rows).to_contain_text(["Reached at", "Stack shop", endpoint])
+    expect(rows).to_contain_text(["Reached at", endpoint])
+    expect(rows.last).to_contain_text("shopStack of 1 service")
     api.delete("/1.0/instances/shop-web/protection?addresses=true")
 
 

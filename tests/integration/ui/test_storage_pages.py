@@ -144,7 +144,7 @@ def test_empty_server_becomes_a_cluster_with_a_pool_on_disks_and_networks(
 
         create(first, "default", "web", target="m2")
         ui.go("/cluster")
-        ui.button("Remove member m2").click()
+        ui.choose("Remove", "More actions for m2")
         expect(dialog).to_contain_text(re.compile("cannot be removed yet.*containers: web", re.DOTALL))
         check(ui)
         first.delete("/1.0/instances/web")
@@ -160,12 +160,18 @@ def test_dead_member_is_removed_by_force_after_its_losses_are_shown(tmp_path: Pa
     try:
         cluster.start().form(storage_pools=[POOL])
         cluster[1].post(f"{VOLUMES}?target=m3", {"name": "only-there"})
+        create(cluster[1], "default", "stranded", target="m3", devices={"root": PROFILE["devices"]["root"]})
         cluster[3].kill()
         with chromium(cluster) as browser:
             ui = Ui(browser, cluster[1])
             ui.log_in(cluster[1].post("/1.0/logins", {})["path"])
+            ui.go("/cluster/m3")
+            ui.see("m3 does not respond")
+            expect(ui.page.get_by_role("row", name="stranded")).to_contain_text("Unreachable")
+            expect(ui.page.get_by_role("progressbar").or_(ui.button("Evacuate m3"))).to_have_count(0)
+            check(ui)
             ui.go("/cluster")
-            ui.button("Remove member m3").click()
+            ui.choose("Remove", "More actions for m3")
             ui.field("m3 is gone for good: remove it by force").check()
             expect(ui.page.get_by_role("dialog")).to_contain_text(re.compile("forgets.*only-there.*Two members remain"))
             check(ui)
@@ -198,10 +204,10 @@ def test_volume_is_copied_and_moved(ui: Ui, member: Daemon) -> None:
     assert (twin["location"], twin["config"]["size"]) == ("m1", "1GiB")
     check(ui)
     with temporary_project(member, "shop", {"features.storage.volumes": "true"}):
-        ui.confirm("Move", {"Project": "shop", "Pool": "slow"})
+        ui.confirm("Move", {"Project": "shop", "Pool": "slow"}, menu="More actions")
         expect(ui.page.get_by_role("row", name="files")).to_contain_text("slowm2")
         ui.follow("files")
-        ui.confirm("Move", {"Name": "moved", "Member": "m1"})
+        ui.confirm("Move", {"Name": "moved", "Member": "m1"}, menu="More actions")
         expect(ui.page.get_by_role("row", name="moved")).to_contain_text("slowm1")
         ui.go("/pools")
         member.delete("/1.0/storage-pools/slow/volumes/custom/moved?project=shop")
@@ -275,9 +281,9 @@ def test_restore_dialog_offers_the_whole_stack(
     for name in names:
         write_note(member, "default", name, "changed")
 
-    ui.go("/instances/shop-web/backups")
+    ui.go("/stacks/shop/backups")
     dialog = ui.page.get_by_role("dialog")
-    expect(ui.button(f"Delete backup {id} of instance shop-web")).to_be_in_viewport(ratio=1)
+    expect(ui.button(f"More actions for backup {id} of instance shop-web")).to_be_in_viewport(ratio=1)
     ui.button(f"Restore backup {id} of instance shop-web").click()
     expect(ui.field("New name")).to_have_value("shop-copy")
     expect(dialog).to_contain_text("The copy gets no fixed address")
