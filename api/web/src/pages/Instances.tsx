@@ -81,7 +81,7 @@ export function InstanceTable({ instances, label = "instances", within, empty }:
   const { stateOf, healthOf, cpuOf } = useSamples(rows);
   const hasActions = rows.some(({ name }) => onInstance("can_update_state", name) || onInstance("can_delete", name));
   const endpoints = (row: Instance) => (
-    <Endpoints key={row.name} instance={row} state={stateOf(row)} limit={MAX_ADDRESSES} />
+    <Endpoints key={row.name} instance={row} state={stateOf(row)} limit={row.endpoints?.length ? MAX_ADDRESSES : 1} />
   );
   const member: Column<Instance> = {
     title: "Member",
