@@ -21,7 +21,7 @@ async def list_history(request: ApiRequest) -> Response:
 
     `since` and `until` are log indexes or times. `object` is the URL of an object, with its `project` and `target`.
     `author` is a requestor such as `unix:0`, or an `author_name`. With `since`, the first `limit` entries are returned,
-    otherwise the last.
+    otherwise the last. `steps=false` leaves out the entries with `is_step`, so that each action appears once.
     """
     await request.view()
     return sync(await request.services.history.find(request.query, is_readable=True))

@@ -13,7 +13,7 @@ from lxdnode.node.cli.client import Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import escape_unprintable, format_option, format_time, show
 
-_COLUMNS = ("index", "time", "author", "name", "member", "request")
+_COLUMNS = ("index", "time", "author", "member", "action")
 _PAGE = 1000
 _LAST = 20
 F = TypeVar("F", bound=Callable[..., Any])
@@ -50,9 +50,14 @@ def history_options(command: F) -> F:
 @click.group(invoke_without_command=True)
 @directory_option
 @history_options
+@click.option("--all", "has_steps", is_flag=True, help="Also list intermediate steps and the members' bookkeeping.")
 @click.pass_context
-def history(context: click.Context, /, directory: str | None, style: str, diff: bool, **wanted: Any) -> None:
+def history(
+    context: click.Context, /, directory: str | None, style: str, diff: bool, has_steps: bool, **wanted: Any
+) -> None:
     """Show the history of changes to the cluster: what changed, when, and who requested it.
+
+    The table has each action once, in words. --diff, JSON and YAML have every transaction as it is stored.
 
     Examples:
 
@@ -66,7 +71,10 @@ def history(context: click.Context, /, directory: str | None, style: str, diff: 
         context.obj = directory
         return
     client = Client(state_directory(directory))
-    rows = collect(lambda values: client.request("GET", f"/internal/history?{urlencode(values)}"), wanted)
+    is_stored_form = diff or style in ("json", "yaml")
+    path = "/internal/history" if is_stored_form else "/1.0/history"
+    wanted["steps"] = "" if is_stored_form or has_steps else "false"
+    rows = collect(lambda values: client.request("GET", f"{path}?{urlencode(values)}"), wanted)
     print_history(rows, style, diff)
 
 
@@ -110,16 +118,24 @@ def _with_member_names(row: dict[str, Any], members: dict[str, str]) -> dict[str
     """Add `member_name` to a history entry, and give it an `author_name` if a member has made the change itself."""
     names = {"member_name": members.get(str(row["member"]), f"(removed, ID {row['member']})")}
     kind, _colon, id = row["author"].partition(":")
-    if kind == "member":
+    if kind == "member" and not row.get("author_name"):  # A member may finish the work of a person.
         names["author_name"] = members.get(id, "")
     return row | names
 
 
-def _author(row: dict[str, Any]) -> str:
-    """Return the requestor of a history entry in the shortest form that --author accepts, and a member by name."""
-    if row["author"].startswith("member:") and row["author_name"]:
-        return f"member:{row['author_name']}"
-    return re.sub(r"^(\w+:[0-9a-f]{12})[0-9a-f]{20,}$", r"\1", row["author"])
+def format_author(row: dict[str, Any]) -> str:
+    """Return the `author` and `author_name` of an API object for a table. --author accepts the name and the ID.
+
+    Anybody can call a certificate "root", so its name comes with its fingerprint. The names of accounts are unique.
+    """
+    kind = row["author"].partition(":")[0]
+    name = str(row.get("author_name", ""))
+    if kind == "member" and name == row.get("member_name"):
+        return f"member:{name}"
+    if name and kind in ("password", "member"):
+        return name
+    id = re.sub(r"^(\w+:[0-9a-f]{12})[0-9a-f]{20,}$", r"\1", row["author"])
+    return f"{name} ({id})" if name else id
 
 
 def _gap(after: int, index: int) -> dict[str, Any]:
@@ -140,14 +156,14 @@ def print_history(rows: Iterator[dict[str, Any]], style: str, diff: bool) -> Non
 def _table_row(row: dict[str, Any]) -> dict[str, Any]:
     """Convert a history entry to a compact table row."""
     if "gap" in row:
-        return {"index": row["gap"][0], "request": _gap_message(row)}
+        return {"index": row["gap"][0], "action": _gap_message(row)}
     return {
         **row,
         "index": row.get("id", row["index"]),
         "time": row["at"],
-        "author": _author(row),
+        "author": format_author(row),
         "member": row["member_name"],
-        "name": row.get("author_name", ""),
+        "action": row["request"],
     }
 
 
@@ -159,8 +175,7 @@ def _gap_message(row: dict[str, Any]) -> str:
 def _format_diff(row: dict[str, Any]) -> str:
     if "gap" in row:
         return f"{_gap_message(row)}\n"
-    author = f"{row['author']} ({row['author_name']})" if row.get("author_name") else row["author"]
-    author = _author(row) if author.startswith("member:") else author
+    author = format_author(row)
     lines = [f"{row.get('id', row['index'])}  {format_time(row['at'])}  {author}  member {row['member_name']}"]
     lines += [row["request"]]
     for change in row["changes"]:

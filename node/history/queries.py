@@ -53,6 +53,7 @@ MAX_ENTRIES = 1000
 ENTRY_ID = re.compile(r"([0-9]{1,18})(?:\.([0-9]{1,9}))?")
 """The ID of an entry: its log index, followed by its place unless that is 0."""
 _DIGITS = 18
+_CREATION = re.compile(r"(POST /1\.0/(networks|storage-pools)|PUT /1\.0/cluster)(\?.*)?")
 _SHORT_AUTHOR = re.compile(r"\w+:[0-9a-f]{12}")
 """A requestor whose fingerprint is abbreviated, as in the table of `lxd-node history`."""
 _FEATURES = {
@@ -95,7 +96,8 @@ class Entry(msgspec.Struct, frozen=True):
     time, `author` is the requestor, and `member` is the member that received the request. `revertible` says that
     it is a configuration change, though a later change may still prevent its revert.
 
-    `author_name` is the name or email address that the client had at the time, or "".
+    `author_name` is the name or email address that the client had at the time, or "". `is_step` marks the
+    bookkeeping of the daemons, and the intermediate steps of an action that another entry reports.
     """
 
     id: str
@@ -109,6 +111,7 @@ class Entry(msgspec.Struct, frozen=True):
     events: list[dict[str, Any]]
     revertible: bool
     author_name: str = ""
+    is_step: bool = False
 
 
 class QueryResult(msgspec.Struct, frozen=True):
@@ -133,6 +136,7 @@ class HistoryQuery:
         until_at: Latest Unix time, inclusive.
         forward: Return the first `limit` entries, never splitting a log index, instead of the last `limit`.
         ids: IDs that the name of `object` currently refers to.
+        has_steps: Include the entries with `Entry.is_step`.
     """
 
     since: int = 0
@@ -143,6 +147,7 @@ class HistoryQuery:
     author: str = ""
     limit: int = MAX_ENTRIES
     forward: bool = False
+    has_steps: bool = True
     ids: frozenset[str] = frozenset()
     names: frozenset[tuple[str, str, str]] = frozenset()
     """The keys (table, group, name) of the records that map the object's name to its ID."""
@@ -151,8 +156,8 @@ class HistoryQuery:
 def parse_query(values: Mapping[str, str], view: View) -> HistoryQuery:
     """Parse the URL parameters of a history query.
 
-    The parameters are `since` and `until` (log index or time), `object` (URL, table/group/name or ID), `author` and
-    `limit`. With `since`, the query selects the oldest matching entries; otherwise the newest.
+    The parameters are `since` and `until` (log index or time), `object` (URL, table/group/name or ID), `author`,
+    `steps` and `limit`. With `since`, the query selects the oldest matching entries; otherwise the newest.
 
     Raises:
         Invalid: A parameter is malformed.
@@ -177,6 +182,7 @@ def parse_query(values: Mapping[str, str], view: View) -> HistoryQuery:
         _parse_author(view, values.get("author", "")),
         int(limit),
         bool(values.get("since")),
+        values.get("steps") != "false",
         frozenset(filter(None, (view.find(*name, project) for name in names))),
         frozenset((NAMES.name, names_group(kind, project), name) for kind, name in names),
     )
@@ -292,6 +298,7 @@ def _rows(entry: HistoryEntry, query: HistoryQuery) -> list[Entry]:
         for position, (transaction, before) in enumerate(entry.transactions())
         if query.since_at <= transaction.at <= query.until_at
         and _is_by(transaction, query.author)
+        and (query.has_steps or not _is_step(transaction, before))
         and (not query.object or _concerns(transaction, query))
     ]
 
@@ -390,7 +397,22 @@ def render(index: int, position: int, transaction: Transaction, before: Sequence
         [{"action": event.action, "source": event.source, "context": event.context} for event in transaction.events],
         _is_revertible(transaction, before),
         person_of(transaction.requestor),
+        _is_step(transaction, before),
     )
+
+
+def _is_step(transaction: Transaction, before: Sequence[bytes | None]) -> bool:
+    if _is_revertible(transaction, before):
+        return False
+    if transaction.events:  # These two events mark the end of a change that is an earlier entry.
+        is_end = [event.action for event in transaction.events] in (["network-updated"], ["storage-pool-updated"])
+        return is_end and transaction.author.startswith("member:")
+    tables = {write.table for write in transaction.writes}
+    if CREDENTIALS.name in tables:
+        return False
+    # A client's request is an action, unless it only begins a creation, whose event comes at the end.
+    is_request = transaction.request.partition(" ")[2].startswith("/")
+    return not is_request or bool(_CREATION.fullmatch(transaction.request))
 
 
 def _is_revertible(transaction: Transaction, before: Sequence[bytes | None]) -> bool:

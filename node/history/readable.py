@@ -8,8 +8,8 @@ import msgspec
 
 from lxdnode.node.history.edits import describe, name_of
 from lxdnode.node.history.queries import Entry, RecordChange
-from lxdnode.node.records.auth import CREDENTIALS, GROUPS, IDENTITIES, OIDC, PASSWORD
-from lxdnode.node.records.certificates import CERTIFICATES
+from lxdnode.node.records.auth import CREDENTIALS, GROUPS, IDENTITIES, LOGINS, OIDC, PASSWORD
+from lxdnode.node.records.certificates import CERTIFICATES, JOIN_TOKENS, TOKENS
 from lxdnode.node.records.instances import BACKUPS, INSTANCE_ALIASES, INSTANCES, SNAPSHOTS, STATUS
 from lxdnode.node.records.members import MEMBERS
 from lxdnode.node.records.networks import ALIAS_OWNERS, PORT_BACKLOG, PORT_CURSORS, PORT_INDEX
@@ -25,6 +25,19 @@ _COLLECTIONS = re.compile(
     r"^/1\.0(/cluster/\w+|/auth/[\w-]+|/images/aliases|/[\w-]+)?/?|(?<=/)(snapshots|backups|volumes/custom|forwards)/"
 )
 """Matches the parts of an object's URL that are not names."""
+_SENTENCES = {
+    "config-updated": "Updated server configuration",
+    "login-created": "Created a login link",
+    "login-redeemed": "Logged in with a link",
+    "login-deleted": "Ended a login",
+    "cluster-token-created": "Created a join token",
+    "instance-shutdown": "Shut down instance {}",
+    "instance-healthy": "Instance {} became healthy",
+    "instance-unhealthy": "Instance {} became unhealthy",
+    "offsite-backup-created": "Created off-site backup {}",
+}
+"""The words for the events that do not read well as "Verb noun name"."""
+_REQUEST = re.compile(r"(POST|PUT|PATCH|DELETE) /")
 
 
 def rewrite(view: View, entry: Entry) -> Entry:
@@ -45,12 +58,21 @@ def _summary(view: View, entry: Entry, changes: list[RecordChange]) -> str:
     subject = next(filter(None, (_subject(view, change) for change in changes)), "")
     if entry.revertible:
         return f"Updated {subject}"
+    if entry.request == "login" and entry.events:
+        is_first = entry.events[0]["action"] == "identity-created"
+        return "Logged in for the first time" if is_first else "Logged in"
+    if entry.request.startswith("POST /1.0/auth/invitations"):
+        account = next((_subject(view, change) for change in changes if change.key.startswith(CREDENTIALS.name)), None)
+        return f"Created an invitation for {(account or '').removeprefix('credentials of ')}"
     actions = [event["action"] for event in entry.events]
     if actions in (["network-updated"], ["storage-pool-updated"]):  # The change itself is an earlier entry.
         return f"Finished updating {subject}"
     if actions:
         return _event(view, entry.events[0], changes) + (f", and {len(actions) - 1} more" if actions[1:] else "")
     request = _REVERT.sub("", entry.request)
+    if subject and _REQUEST.match(request):
+        change = next(change for change in changes if _subject(view, change))
+        return f"{'Created' if change.before is None else 'Deleted' if change.after is None else 'Updated'} {subject}"
     is_named = not subject or subject.split()[-1] in request.split()
     return request[:1].upper() + request[1:] + ("" if is_named else f" ({subject})")
 
@@ -64,6 +86,8 @@ def _event(view: View, event: dict[str, Any], changes: list[RecordChange]) -> st
         return f"{verb.capitalize()} {_subject(view, change)}"
     name = re.sub(r"\b([0-9a-f]{12})[0-9a-f]{52}\b", r"\1", unquote(_COLLECTIONS.sub("", path)))
     place = "" if project == DEFAULT_PROJECT or noun == "project" else f" in project {project}"
+    if event["action"] in _SENTENCES:
+        return _SENTENCES[event["action"]].format(name) + place
     return f"{verb.capitalize()} {noun.replace('-', ' ')} {name}".rstrip() + place
 
 
@@ -82,6 +106,8 @@ def _subject(view: View, change: RecordChange) -> str | None:
         return f"identity {record.get('email') or record.get('name') or record.get('subject', id)}"
     if table == IDENTITIES.name:
         return f"identity {record.get('name') or name_of(view, CERTIFICATES.name, id) or id[:12]}"
+    if table in (TOKENS.name, JOIN_TOKENS.name):
+        return f"{'trust' if table == TOKENS.name else 'join'} token {record.get('name', '')}".rstrip()
     if table == MEMBERS.name:
         return f"cluster member {record.get('name', id)}"
     return describe(view, (table, group, id), record or {"name": name_of(view, table, id)})
@@ -91,6 +117,8 @@ def _label(view: View, change: RecordChange) -> str:
     table, _group, id = change.key.split("/", 2)
     if table == SETTINGS.name:
         return f"setting {id}"
+    if table == LOGINS.name:
+        return "login"
     subject = _subject(view, change) or change.key
     return f"state of {subject}" if table == STATUS.name else subject
 
@@ -99,6 +127,10 @@ def _with_names(view: View, record: Any) -> Any:
     if not isinstance(record, dict):
         return record
     named = dict(record)
+    for field in ("author", "issuer"):
+        kind, _, id = str(record.get(field)).partition(":")
+        if kind == PASSWORD and (account := view.get(IDENTITIES, id, PASSWORD)):
+            named[field] = account.name
     for table in (PROFILES.name, PROJECTS.name):  # Lists of IDs are named after their table.
         if isinstance(record.get(table), list):
             named[table] = [name_of(view, table, id) or id for id in record[table]]

@@ -49,6 +49,18 @@ def test_history_shows_requestor_and_old_and_new_values(cluster: Cluster) -> Non
     assert len(history(first, "--object", "/1.0/profiles/web", "--limit", "1")) == 1
 
 
+def test_table_has_each_action_once_in_words(cluster: Cluster) -> None:
+    def actions(*options: str) -> list[str]:
+        table = cluster[1].command("history", "--since", str(before), "--format=csv", *options).stdout.decode()
+        return [line.split(",", 4)[4] for line in table.splitlines()]
+
+    before = newest(cluster[1])
+    cluster[1].post("/1.0/instances?target=m1", {"name": "once", "source": {"type": "none"}})
+    cluster[1].delete("/1.0/instances/once")
+    assert actions() == ["Created instance once", "Deleted instance once"]
+    assert "Create instance once" in actions("--all")
+
+
 @pytest.mark.release
 def test_history_shows_who_stopped_container(cluster: Cluster, cluster_fingerprint: str) -> None:
     url, source = "/1.0/containers/ended", {"type": "image", "fingerprint": cluster_fingerprint}
@@ -88,7 +100,7 @@ def test_forwarded_request_is_attributed_to_client(cluster: Cluster, tmp_path: P
     rows = history(cluster[2], "--object", "/1.0/containers/passed", "--since", "0")
     assert {(row["author"], row["member"], row["member_name"]) for row in rows} == {(author, 3, "m3")}
     abbreviated = author[: author.index(":") + 13]
-    assert f" {abbreviated} " in cluster[2].command("history", "--author", abbreviated).stdout.decode()
+    assert abbreviated in cluster[2].command("history", "--author", abbreviated).stdout.decode()
     assert {row["author"] for row in history(cluster[2], "--author", "member:m1")} == {"member:1"}
     assert [event["action"] for row in rows for event in row["events"]] == ["instance-created"]
     assert history(cluster[2], "--author", author, "--limit", "5")

@@ -97,7 +97,7 @@ def test_virtual_machine_is_not_called_a_container(api: Daemon) -> None:
     lxc(api, "snapshot v s")
     with pytest.raises(ApiError, match="A new name for the instance must be provided"):
         api.post("/1.0/instances/v/snapshots/s", {"migration": True})
-    history = api.command("history").stdout.decode()
+    history = api.command("history", "--format=json").stdout.decode()
     for name in "vc":
         lxc(api, f"config unset {name} security.protection.delete")
     assert "Instance is protected" in errors[0]

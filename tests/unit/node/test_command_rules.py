@@ -96,7 +96,7 @@ RESPONSES: dict[str, Any] = {
     "/internal/cluster/status": _fields("excluded", {})
     | {"leader": MEMBER, "members": [ROW]}
     | {"store": _fields("level term applied", 0)},
-    "/internal/history": {"entries": [ROW, ROW | {"author": "member:77"}], "gaps": [], "members": {"77": MEMBER}},
+    "/(internal|1.0)/history": {"entries": [ROW, ROW | {"author": "member:77"}], "gaps": [], "members": {"77": MEMBER}},
     "/internal/unknown": [{"name": f"default/custom/{NAME}", "source": "guessed", "problem": ""}],
     f".*/({NAME}|{FINGERPRINT})(/state)?": ROW,
     ".*": [ROW],
