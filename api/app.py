@@ -25,6 +25,7 @@ from lxdnode.api.routes.monitoring import METRICS_ADDRESS_PATHS, PROBE_PATHS
 from lxdnode.api.server.adapter import HTTPConnection, MatchOnlyRule, WebsocketConnection
 from lxdnode.api.server.websockets import Socket
 from lxdnode.drivers import cpu_work
+from lxdnode.node.auth import safeguards
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, Unavailable, error_message, first_exception
 from lxdnode.node.machinery import budgets
 from lxdnode.node.services import Services
@@ -219,6 +220,8 @@ async def _admit(app: App, incoming: BaseRequestWebsocket) -> Response | None:
     if request.headers.get("content-type", "").startswith(_FORM) and body_length(request.headers) in _FORM_SIZES:
         request.form = form(await request.body()) or {}
     await permissions.confirm_forwarded(request)
+    if request.caller.is_admin and request.caller.member is None and route.path.startswith("/internal/"):
+        safeguards.require_fresh_code(app.node.store.view(), request.caller)  # A backup has all of the cluster's keys.
     if request.caller.trusted and not request.caller.is_admin:
         await permissions.check_restricted(route.permission, request)
     elif route.needs_project:

@@ -18,6 +18,7 @@ from lxdnode.api.auth import RequestLimiter, Slot, identify, needs_history_budge
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.cpu_work import compute, origin
 from lxdnode.drivers.instance_type import CONTAINER, VIRTUAL_MACHINE
+from lxdnode.node.auth import safeguards
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.auth.identity import Caller
 from lxdnode.node.auth.trust import check_still_trusted
@@ -600,11 +601,18 @@ class ApiRequest:
         def checked(tx: Tx) -> T:
             check_still_trusted(self.caller, tx)
             self._check_same_instances(tx)
-            return func(tx)
+            result = func(tx)
+            self.check_safeguards(tx)
+            return result
 
         return await self.node.store.transact(
             checked, requestor=self.caller.author, request=self.description, waits=waits, pure=pure
         )
+
+    def check_safeguards(self, tx: Tx) -> None:
+        """Raise Forbidden if the writes in `tx` need a fresh code, or a confirmation from the last administrator."""
+        may_step_down = is_true(self.headers.get(safeguards.STEP_DOWN_HEADER))
+        safeguards.check_transaction(tx, self.caller, may_step_down=may_step_down)
 
     async def view(self) -> View:
         """Return a read-only database snapshot that includes every change committed before this call.

@@ -13,7 +13,7 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.routes.auth_roles import entity_of, require_permission_manager
-from lxdnode.node.auth import accounts, common_roles, directory, password_logins
+from lxdnode.node.auth import accounts, common_roles, directory, password_logins, password_strength
 from lxdnode.node.auth.password_logins import Attempt, SecondFactorNeeded
 from lxdnode.node.certificates import tokens
 from lxdnode.node.errors import Forbidden, Invalid, Unavailable
@@ -71,7 +71,7 @@ class InvitationInfo(msgspec.Struct):
 
 
 class CredentialsPost(msgspec.Struct, kw_only=True):
-    """A password and the `code` of the second factor. `totp_key` is the base32 key of a new second factor.
+    """A password and a `code`, which may be a recovery code. `totp_key` is the base32 key of a new second factor.
 
     `browser` is a random value that the client keeps. After a login with it, others' failures cause no wait.
     """
@@ -145,7 +145,7 @@ async def show_invitation(request: ApiRequest) -> Response:
     token = (await request.json(InvitationPost)).token
     view = await request.view()
     record = password_logins.invited(view, token)
-    return sync(InvitationInfo(record.name, accounts.needs_second_factor(view, record), accounts.MIN_PASSWORD_LENGTH))
+    return sync(InvitationInfo(record.name, accounts.needs_second_factor(view, record), password_strength.MIN_LENGTH))
 
 
 @_open(f"{_INVITATIONS}/accept", body=AcceptPost, response=PasswordSession)

@@ -229,12 +229,15 @@ def _render_current(view: View, caller: Caller) -> access.IdentityInfo:
         name = caller.requestor.get("username", caller.author)
         return access.IdentityInfo(method, "Administrator", name, name, [], access=resolved)
     effective = groups.effective_groups(view, entry.record).values()
+    credentials = view.get(CREDENTIALS, entry.id) if entry.method == PASSWORD else None
     return access.IdentityInfo(
         **msgspec.structs.asdict(_render(view, entry)),
         effective_groups=sorted(group.name for group in effective),
         effective_permissions=render_permissions(view, (one for group in effective for one in group.permissions)),
         fine_grained=entry.method != TLS or entry.type == directory.FINE_GRAINED,
         access=resolved,
+        needs_second_factor=credentials is not None and accounts.needs_second_factor(view, entry.record),
+        recovery_codes=len(credentials.recovery_hashes) if credentials else 0,
     )
 
 

@@ -1,6 +1,7 @@
 """The endpoints for browser logins."""
 
 import time
+from contextlib import suppress
 from datetime import datetime
 
 import msgspec
@@ -11,24 +12,35 @@ from lxdnode.api.permissions import Permission
 from lxdnode.api.request import ApiRequest
 from lxdnode.api.responses import empty, sync
 from lxdnode.api.route import ApiBlueprint
-from lxdnode.node.auth import identity, logins
+from lxdnode.drivers.config import is_true
+from lxdnode.node.auth import directory, identity, logins
 from lxdnode.node.auth.trust import grants
 from lxdnode.node.errors import Forbidden, Unavailable
 from lxdnode.node.machinery.timeutil import to_datetime
 from lxdnode.node.records.auth import Login
 from lxdnode.node.settings.keys import LOGIN_EXPIRY
+from lxdnode.node.store.tables import View
 
 blueprint = ApiBlueprint("logins", __name__, needs_project=False)
 
 
 class LoginInfo(msgspec.Struct):
-    """A browser login. Until it is `redeemed`, it is an unused link, and `expires_at` is that link's expiry."""
+    """A browser login. Until it is `redeemed`, it is an unused link, and `expires_at` is that link's expiry.
+
+    Attributes:
+        author_name: The name of the account, user or certificate that `author` stands for, or "".
+        address: From where the person has logged in, or "" for a link.
+        current: The caller uses this login.
+    """
 
     id: str
     author: str
     redeemed: bool
     created_at: datetime
     expires_at: datetime
+    author_name: str
+    address: str
+    current: bool
 
 
 class LoginLink(msgspec.Struct):
@@ -62,16 +74,31 @@ class Session(msgspec.Struct):
 
 @blueprint.api_route("GET", "/1.0/logins", permission=Permission.CLIENT, response=list[LoginInfo])
 async def list_logins(request: ApiRequest) -> Response:
-    """List the browser logins. A restricted client gets only its own."""
-    known = request.node.trust.browser_logins.all(await request.view()).items()
+    """List the browser logins. A restricted client gets only its own, and so does any client with `own=true`."""
+    view = await request.view()
+    known = request.node.trust.browser_logins.all(view).items()
+    caller = request.caller
+    sees_all = caller.is_admin and not is_true(request.query.get("own"))
     visible = sorted(
-        (pair for pair in known if request.caller.owns(pair[1].author)), key=lambda pair: pair[1].created_at
+        (pair for pair in known if sees_all or pair[1].author == caller.author), key=lambda pair: pair[1].created_at
     )
-    return sync([_render(id, login) if request.recursion else f"/1.0/logins/{id}" for id, login in visible])
+    return sync(
+        [_render(view, caller, id, login) if request.recursion else f"/1.0/logins/{id}" for id, login in visible]
+    )
 
 
-def _render(id: str, login: Login) -> LoginInfo:
-    return LoginInfo(id, login.author, login.is_redeemed, to_datetime(login.created_at), to_datetime(login.expires_at))
+def _render(view: View, caller: identity.Caller, id: str, login: Login) -> LoginInfo:
+    entry = directory.entry_of(view, identity.Identity.parse(login.author))
+    return LoginInfo(
+        id=id,
+        author=login.author,
+        redeemed=login.is_redeemed,
+        created_at=to_datetime(login.created_at),
+        expires_at=to_datetime(login.expires_at),
+        author_name=(entry.trusted_name or entry.name) if entry else "",
+        address=login.address,
+        current=id == caller.session,
+    )
 
 
 @blueprint.api_route("POST", "/1.0/logins", permission=Permission.CLIENT, response=LoginLink)
@@ -123,12 +150,22 @@ async def redeem_login(request: ApiRequest) -> Response:
         raise Forbidden(logins.INVALID_LINK)
     secret = logins.new_secret(logins.id_of(token))
     if logins.is_local(logins.id_of(token)):
-        redeemed = known.redeem_local(token, secret)
+        redeemed = known.redeem_local(view, token, secret)
     else:
         redeemed = await request.node.store.transact(
             lambda tx: logins.redeem(tx, token, secret), requestor=login.author, request=request.description
         )
     return sync(Session(secret, to_datetime(redeemed.expires_at)))
+
+
+@blueprint.api_route("POST", "/1.0/logins/current/activity", permission=Permission.CLIENT)
+async def report_activity(request: ApiRequest) -> Response:
+    """Report that a person is using the caller's login. No other request keeps a login from ending as idle."""
+    id = request.caller.session
+    if request.node.trust.browser_logins.note_activity(request.node.store.view(), id):
+        with suppress(Unavailable):  # This member remembers the activity, and the next report tries again.
+            await request.transact(lambda tx: logins.record_activity(tx, id))
+    return empty()
 
 
 @blueprint.api_route("DELETE", "/1.0/logins/<id>", permission=Permission.CLIENT)

@@ -18,6 +18,7 @@ from lxdnode.api.responses import empty, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.errors import with_remedy
+from lxdnode.node.auth import safeguards
 from lxdnode.node.certificates import tokens
 from lxdnode.node.certificates.tokens import TokenOperation
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, not_found
@@ -67,7 +68,7 @@ async def list_operations(request: ApiRequest) -> Response:
         if request.caller.is_admin:
             rendered += [
                 issued.render() | {"project": DEFAULT_PROJECT, "author": issued.token.issuer}
-                for issued in tokens.list_valid(await request.view()).values()
+                for issued in (await _list_tokens(request)).values()
             ]
         listed = [(item.pop("project"), item.pop("author"), item) for item in rendered]
         rendered = [
@@ -200,7 +201,16 @@ def _render(request: ApiRequest, operation: Operation) -> dict[str, Any]:
 async def _find_token(request: ApiRequest) -> TokenOperation | None:
     """Return the token whose ID is in the request's path, or None. Only administrators see tokens."""
     id = request.arguments["id"]
-    return None if parse_id(id) or not request.caller.is_admin else tokens.list_valid(await request.view()).get(id)
+    return None if parse_id(id) or not request.caller.is_admin else (await _list_tokens(request)).get(id)
+
+
+async def _list_tokens(request: ApiRequest) -> dict[str, TokenOperation]:
+    """Return the valid tokens by ID. A login that could not create a token must not take someone else's instead."""
+    view = await request.view()
+    valid = tokens.list_valid(view)
+    if safeguards.lacks_fresh_code(view, request.caller):
+        return {id: token.without_secret() for id, token in valid.items()}
+    return valid
 
 
 async def _wait_for_token(request: ApiRequest, operation: TokenOperation) -> TokenOperation:

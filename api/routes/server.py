@@ -193,5 +193,7 @@ async def _change(request: ApiRequest, replace: bool) -> Response:
         request.check_etag(etag_of(render(effective(view, request.node.member))))
 
     request.check_etag(etag_of(render(request.node.settings.all())))
-    await request.services.configuration.change(values, replace, request.caller.author, request.description, check)
+    await request.services.configuration.change(
+        values, replace, request.caller.author, request.description, check, request.check_safeguards
+    )
     return empty()

@@ -52,12 +52,19 @@ class Access(msgspec.Struct, frozen=True):
 
 
 class IdentityInfo(Identity, frozen=True):
-    """The caller's identity, with what follows from its groups. `access` is not in LXD."""
+    """The caller's identity, with what follows from its groups. The fields from `access` on are not in LXD.
+
+    Attributes:
+        needs_second_factor: The caller is an account that must not remove its second factor.
+        recovery_codes: The number of the account's unused recovery codes.
+    """
 
     effective_groups: list[str] = []
     effective_permissions: list[Permission] = []
     fine_grained: bool = False
     access: Access = Access()
+    needs_second_factor: bool = False
+    recovery_codes: int = 0
 
 
 class IdentityPut(msgspec.Struct, frozen=True):

@@ -23,9 +23,10 @@ from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 from cryptography.hazmat.primitives.twofactor.totp import TOTP
 
 from lxdnode.node.auth import logins
-from lxdnode.node.auth.grants import Entitlement, Grants
+from lxdnode.node.auth.grants import Grants
 from lxdnode.node.auth.groups import grants_of
 from lxdnode.node.auth.identity import Caller, IdentityKind
+from lxdnode.node.auth.root_access import amounts_to_root
 from lxdnode.node.errors import AlreadyExists, Invalid
 from lxdnode.node.records.auth import CREDENTIALS, IDENTITIES, PASSWORD, Credentials, IdentityRecord, Invitation
 from lxdnode.node.settings.keys import SECOND_FACTOR
@@ -34,21 +35,14 @@ from lxdnode.node.store.tables import Tx, View
 
 INVITATION_LIFETIME = 3 * 86400.0
 """Seconds for which an invitation can be used."""
-MIN_PASSWORD_LENGTH = 12
-MAX_PASSWORD_LENGTH = 1024
+SUSPICIOUS_WRONG_CODES = 5
+"""The value of `Credentials.wrong_codes` that raises a warning. It then stays until the password changes."""
 _NAME = re.compile(r"[a-z0-9][a-z0-9._@+-]{0,99}")
 _TOTP_STEP = 30
 _MIN_KEY_SIZE = 16
 """Bytes of a TOTP key, from RFC 4226."""
 _MAX_KEY_SIZE = 64
-_MANAGING = (
-    Entitlement.CREATE_IDENTITIES,
-    Entitlement.EDIT_IDENTITIES,
-    Entitlement.EDIT_GROUPS,
-    Entitlement.CREATE_MAPPINGS,
-    Entitlement.EDIT_MAPPINGS,
-)
-"""Each of these lets its holder become an administrator."""
+_RECOVERY_CODES = 10
 
 
 def author_of(id: str) -> str:
@@ -94,9 +88,9 @@ def delete(tx: Tx, id: str) -> None:
 
 
 def needs_second_factor(view: View, record: IdentityRecord) -> bool:
-    """Return whether an account must have a second factor, given its present roles."""
+    """Return whether an account must have a second factor, given its present roles and the projects' restrictions."""
     rule = value_of(view, 0, SECOND_FACTOR)
-    return rule == "all" or (rule == "admins" and any(map(grants_of(view, record).allows, _MANAGING)))
+    return rule == "all" or (rule == "admins" and amounts_to_root(view, grants_of(view, record)))
 
 
 def grants(view: View, id: str) -> Grants | None:
@@ -109,14 +103,6 @@ def grants(view: View, id: str) -> Grants | None:
 
 
 # Passwords
-
-
-def check_new_password(password: str, name: str) -> None:
-    """Raise Invalid for a password that is easy to guess. As in NIST SP 800-63B, no kind of character is needed."""
-    if not MIN_PASSWORD_LENGTH <= len(password) <= MAX_PASSWORD_LENGTH:
-        raise Invalid(f"The password must have {MIN_PASSWORD_LENGTH} to {MAX_PASSWORD_LENGTH} characters")
-    if len(set(password.lower().replace(name, ""))) < 5:
-        raise Invalid("The password is too easy to guess. Use several unrelated words")
 
 
 def _encode(password: str) -> bytes:
@@ -168,3 +154,34 @@ def with_second_factor(credentials: Credentials, totp_key: str, code: str) -> Cr
     if not step:
         raise Invalid("The code is wrong. Enter the one that your app shows now, and check the clocks")
     return msgspec.structs.replace(credentials, totp_key=totp_key, last_step=step)
+
+
+def new_recovery_codes() -> list[str]:
+    """Return a set of recovery codes. Each has 20 digits, which a phone's keypad for codes can type."""
+    return ["-".join(f"{secrets.randbelow(10**5):05}" for _ in range(4)) for _ in range(_RECOVERY_CODES)]
+
+
+def recovery_hash(code: str) -> str:
+    """Return what is stored for a recovery code, however its digits are separated."""
+    return logins.hash_of(code.replace("-", "").replace(" ", ""))
+
+
+def use_code(credentials: Credentials, code: str, now: float) -> Credentials | None:
+    """Return credentials in which a code from the app or a recovery code is used up, or None if it is not valid."""
+    count = credentials.wrong_codes if credentials.wrong_codes >= SUSPICIOUS_WRONG_CODES else 0
+    step = step_of(credentials.totp_key, code, now)
+    if step > credentials.last_step:
+        return msgspec.structs.replace(credentials, last_step=step, wrong_codes=count)
+    unused = [stored for stored in credentials.recovery_hashes if not hmac.compare_digest(stored, recovery_hash(code))]
+    if unused != credentials.recovery_hashes:
+        return msgspec.structs.replace(credentials, recovery_hashes=unused, wrong_codes=count)
+    return None
+
+
+def count_wrong_code(tx: Tx, id: str, code: str) -> None:
+    """Count a code that `use_code` has refused, unless it is a right code that was entered twice."""
+    credentials = tx.get(CREDENTIALS, id)
+    if credentials is None or not credentials.totp_key or credentials.wrong_codes >= SUSPICIOUS_WRONG_CODES:
+        return
+    if not step_of(credentials.totp_key, code, time.time()):
+        tx.put(CREDENTIALS, id, msgspec.structs.replace(credentials, wrong_codes=credentials.wrong_codes + 1))

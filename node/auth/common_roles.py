@@ -9,14 +9,11 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from lxdnode.drivers.config import is_true
-from lxdnode.node.auth import directory, entities, entitlements, groups, trust
+from lxdnode.node.auth import directory, entities, entitlements, groups, root_access, trust
 from lxdnode.node.auth.entities import Entity
 from lxdnode.node.auth.entitlements import ADMIN_ROLE, INSTANCE, PROJECT, SERVER
-from lxdnode.node.auth.grants import Entitlement, Grants
 from lxdnode.node.errors import Invalid, NotFound
 from lxdnode.node.records.auth import GROUPS, PROVIDER_GROUPS, Group, GroupPermission, IdentityRecord, ProviderGroup
-from lxdnode.node.records.projects import project_setting
 from lxdnode.node.settings.oidc import GROUPS_CLAIM
 from lxdnode.node.settings.settings import value_of
 from lxdnode.node.store.tables import Tx, View
@@ -32,7 +29,6 @@ ROLES = {
 """The title of each role, by entity type and entitlement."""
 _DESCRIPTION = "Holds a granted role"
 """Marks the groups of this module. It is stored, so it must not change."""
-_CONFIGURING = (Entitlement.CREATE, Entitlement.EDIT, Entitlement.EDIT_PROFILES)
 
 
 class Holder(NamedTuple):
@@ -105,9 +101,8 @@ def grant(tx: Tx, holder: Holder, role: str, entity: Entity) -> list[str]:
     if id not in holder.groups:
         _set_groups(tx, holder, {*holder.groups, id})
     warnings = [
-        f'Project "{name}" is not restricted, so its operators can become root on the members. '
-        f"Run: lxc project set {name} restricted=true"
-        for name in unconfined_projects(tx, groups.permission_grants(tx, [permission]))
+        f'Project "{project}" {cause}, so this role can become root on the members. {remedy}'
+        for project, cause, remedy in root_access.openings(tx, groups.permission_grants(tx, [permission]))
     ]
     if holder.entry is None and not value_of(tx, 0, GROUPS_CLAIM):
         warnings.append(f"The provider's groups have no effect until {GROUPS_CLAIM} is set")
@@ -139,13 +134,6 @@ def revoke(tx: Tx, holder: Holder, role: str, entity: Entity) -> list[str]:
     if left and entitlements.has(left, entity.type, role, entity.project, permission.entity):
         return [f'"{holder.name}" still has this access in another way. See "lxd-node auth list" and "auth explain"']
     return []
-
-
-def unconfined_projects(view: View, grants: Grants) -> list[str]:
-    """Return the projects named by `grants` in which those allow creating a privileged container."""
-    configured = {name for name, actions in grants.in_projects.items() if actions.intersection(_CONFIGURING)}
-    configured |= {one.project for one in grants.on_instances.values() if Entitlement.EDIT in one.entitlements}
-    return sorted(name for name in configured if not is_true(project_setting(view, name, "restricted")))
 
 
 def _resolve(view: View, role: str, entity: Entity) -> GroupPermission:

@@ -2,6 +2,10 @@
 
 Tokens and secrets have the form `ID.RANDOM`. Only their hashes are kept: in the database, or for a local login, which
 is made without quorum, in the memory of one daemon.
+
+A session ends when its person has been idle. The page reports input, because the server cannot tell a person's requests
+from those that keep a page current. Each member remembers the reports that it has received, so that sessions last
+without quorum, and writes one to the database only every few minutes.
 """
 
 import hashlib
@@ -18,11 +22,15 @@ from lxdnode.node.auth.identity import Caller, IdentityKind
 from lxdnode.node.errors import Forbidden, Invalid, NotFound
 from lxdnode.node.records import lifecycle_events
 from lxdnode.node.records.auth import CREDENTIALS, LOGINS, Login
+from lxdnode.node.settings.keys import LOGIN_IDLE
+from lxdnode.node.settings.settings import value_of
 from lxdnode.node.store.tables import Tx, View
 
 LINK_LIFETIME = 3600.0
 """Seconds for which a link can be used."""
 _MAX_PER_AUTHOR = 100
+_MAX_IDLE_LAG = 120.0
+"""Seconds by which `Login.idle_at` in the database may be behind what a member knows."""
 _LOCAL = "local-"
 _SECRET = re.compile(rf"({_LOCAL})?[0-9a-f]{{16}}\.[\w-]+")
 ENDED = "This login has ended: log in again"
@@ -60,7 +68,9 @@ def unexpired(login: Login | None) -> Login | None:
 
 
 def _is_usable(login: Login) -> bool:
-    """Return whether a login is unexpired, or can still be renewed."""
+    """Return whether a login is unexpired, or can still be renewed. It may have become idle a moment ago."""
+    if 0 < login.idle_at <= time.time() - _MAX_IDLE_LAG:
+        return False
     return (login.session_until if login.refresh_token else login.expires_at) > time.time()
 
 
@@ -72,9 +82,24 @@ def renewable(view: View, secret: str) -> Login:
     raise Forbidden(ENDED)
 
 
-def new_session(author: str, secret: str, session_until: float) -> Login:
+def idle_deadline(view: View) -> float:
+    """Return the `Login.idle_at` of a session whose person is active now."""
+    minutes = int(value_of(view, 0, LOGIN_IDLE))
+    return time.time() + 60 * minutes if minutes else 0
+
+
+def new_session(view: View, author: str, secret: str, session_until: float, address: str) -> Login:
     """Return the record of a session that begins without a link."""
-    return Login(author, hash_of(secret), time.time(), session_until, session_until, is_redeemed=True)
+    return Login(
+        author,
+        hash_of(secret),
+        time.time(),
+        session_until,
+        session_until,
+        is_redeemed=True,
+        idle_at=idle_deadline(view),
+        address=address,
+    )
 
 
 def _matching(login: Login | None, secret: str, is_redeemed: bool) -> Login | None:
@@ -90,10 +115,12 @@ def _link(caller: Caller, token: str, session_until: float) -> Login:
     )
 
 
-def _redeemed(link: Login | None, token: str, secret: str) -> Login:
+def _redeemed(view: View, link: Login | None, token: str, secret: str) -> Login:
     if (link := _matching(link, token, is_redeemed=False)) is None:
         raise Forbidden(INVALID_LINK)
-    return msgspec.structs.replace(link, secret_hash=hash_of(secret), is_redeemed=True, expires_at=link.session_until)
+    return msgspec.structs.replace(
+        link, secret_hash=hash_of(secret), is_redeemed=True, expires_at=link.session_until, idle_at=idle_deadline(view)
+    )
 
 
 class BrowserLogins:
@@ -102,20 +129,44 @@ class BrowserLogins:
     def __init__(self) -> None:
         self._local: dict[str, Login] = {}
         self._expiries: set[float] = set()
+        self._idle_at: dict[str, float] = {}
+        """By the ID of a session, its `Login.idle_at` after the last activity that was reported to this member."""
         self.changed = trio.Event()
         """Set and replaced when a local login changes, or an expiry is added."""
 
     def get(self, view: View, id: str) -> Login | None:
-        """Return the unexpired login with an ID, or None."""
-        return unexpired(self._local.get(id) if is_local(id) else view.get(LOGINS, id))
+        """Return the login with an ID, or None if it has expired or is idle."""
+        login = unexpired(self._local.get(id) if is_local(id) else view.get(LOGINS, id))
+        return login and self._unless_idle(id, login)
+
+    def _unless_idle(self, id: str, login: Login) -> Login | None:
+        """Return a login with the latest `idle_at` that this member knows, or None if that time has passed."""
+        if not login.idle_at:
+            return login
+        idle_at = max(login.idle_at, self._idle_at.get(id, 0))
+        return None if idle_at <= time.time() else msgspec.structs.replace(login, idle_at=idle_at)
+
+    def note_activity(self, view: View, id: str) -> bool:
+        """Postpone the end of a session for being idle. Return whether `record_activity` is due as well."""
+        known = self.all(view)
+        deadline = idle_deadline(view)
+        self._idle_at = {other: at for other, at in self._idle_at.items() if other in known}
+        if id not in known:
+            return False
+        self._idle_at[id] = deadline
+        if is_local(id):
+            self._set(id, msgspec.structs.replace(known[id], idle_at=deadline))
+        recorded = view.get(LOGINS, id)
+        return recorded is not None and abs(recorded.idle_at - deadline) >= _MAX_IDLE_LAG
 
     def find(self, view: View, secret: str, *, is_redeemed: bool) -> Login | None:
         """Return the unexpired login that has a session secret or, unless `is_redeemed`, a link's token, or None."""
         return _matching(self.get(view, id_of(secret)), secret, is_redeemed)
 
     def all(self, view: View) -> dict[str, Login]:
-        """Return the unexpired and the renewable logins by ID."""
-        return {id: login for id, login in (*view.all(LOGINS), *self._local.items()) if _is_usable(login)}
+        """Return the unexpired and the renewable logins by ID, without those that are idle."""
+        active = ((id, self._unless_idle(id, login)) for id, login in (*view.all(LOGINS), *self._local.items()))
+        return {id: login for id, login in active if login and _is_usable(login)}
 
     def add_expiry(self, expires_at: float) -> None:
         """Include a `Caller.expires_at` in `seconds_to_next_expiry`."""
@@ -127,7 +178,7 @@ class BrowserLogins:
         """Return the time until the next login or caller expires, which is infinite if there is none."""
         now = time.time()
         self._expiries = {expiry for expiry in self._expiries if expiry > now}
-        of_logins = (login.expires_at for login in self.all(view).values() if login.expires_at > now)
+        of_logins = (at for login in self.all(view).values() for at in (login.expires_at, login.idle_at) if at > now)
         return min((*self._expiries, *of_logins), default=math.inf) - now
 
     def create_local(self, caller: Caller, session_until: float) -> tuple[str, Login]:
@@ -136,9 +187,9 @@ class BrowserLogins:
         self._set(id_of(token), login := _link(caller, token, session_until))
         return token, login
 
-    def redeem_local(self, token: str, secret: str) -> Login:
+    def redeem_local(self, view: View, token: str, secret: str) -> Login:
         """Replace a local link's token with a session's secret, or raise Forbidden."""
-        self._set(id_of(token), login := _redeemed(self._local.get(id_of(token)), token, secret))
+        self._set(id_of(token), login := _redeemed(view, self._local.get(id_of(token)), token, secret))
         return login
 
     def revoke_local(self, caller: Caller, id: str) -> None:
@@ -191,9 +242,23 @@ def _prune(tx: Tx, author: str) -> dict[str, Login]:
 
 def redeem(tx: Tx, token: str, secret: str) -> Login:
     """Replace a link's token with a session's secret, or raise Forbidden."""
-    tx.put(LOGINS, id_of(token), login := _redeemed(tx.get(LOGINS, id_of(token)), token, secret))
+    tx.put(LOGINS, id_of(token), login := _redeemed(tx, tx.get(LOGINS, id_of(token)), token, secret))
     tx.event("login-redeemed", lifecycle_events.url("logins", id_of(token)))
     return login
+
+
+def record_activity(tx: Tx, id: str) -> None:
+    """Postpone the end of a session for being idle, on all members."""
+    if login := tx.get(LOGINS, id):
+        tx.is_routine = True
+        tx.put(LOGINS, id, msgspec.structs.replace(login, idle_at=idle_deadline(tx)))
+
+
+def revoke_others(tx: Tx, caller: Caller) -> None:
+    """Delete the logins of a caller's identity, except for the login that the caller uses."""
+    for id, login in list(tx.all(LOGINS)):
+        if login.author == caller.author and id != caller.session:
+            tx.delete(LOGINS, id)
 
 
 def _check_visible(login: Login | None, caller: Caller) -> None:

@@ -97,7 +97,7 @@ async def finish(
         identities.check_not_blocked(tx, user.id)
         identities.record_login(tx, user)
         until = time.time() + 3600 * int(value_of(tx, 0, LOGIN_EXPIRY))
-        login = _confirmed(logins.new_session(user.author, secret, until), secret, tokens, claims)
+        login = _confirmed(logins.new_session(tx, user.author, secret, until, address), secret, tokens, claims)
         logins.add_session(tx, logins.id_of(secret), login)
         return login
 

@@ -1,19 +1,19 @@
-"""Turn a password or an invitation into a browser's session."""
+"""Turn a password or an invitation into a browser's session, and let that session change its credentials."""
 
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import NamedTuple, TypeVar
 
 import msgspec
 import structlog
 import trio
 
-from lxdnode.node.auth import accounts, logins, throttle, trust
+from lxdnode.node.auth import accounts, logins, password_strength, throttle, trust
 from lxdnode.node.auth.entitlements import ENTITLEMENTS, SERVER
-from lxdnode.node.auth.identity import Identity
-from lxdnode.node.errors import Forbidden
-from lxdnode.node.records.auth import CREDENTIALS, IDENTITIES, PASSWORD, Credentials, IdentityRecord, Login
+from lxdnode.node.auth.identity import Caller, Identity, IdentityKind
+from lxdnode.node.errors import Forbidden, Invalid, Unavailable
+from lxdnode.node.records.auth import CREDENTIALS, IDENTITIES, LOGINS, PASSWORD, Credentials, IdentityRecord, Login
 from lxdnode.node.records.lifecycle_events import attributed_to
 from lxdnode.node.settings.keys import LOGIN_EXPIRY
 from lxdnode.node.settings.settings import value_of
@@ -24,6 +24,8 @@ T = TypeVar("T")
 logger = structlog.get_logger(__name__)
 _CONCURRENT_HASHES = 2
 _KNOWN_SOURCES = 20
+_FRESH_SECONDS = 300
+_WRONG_CODE = "The code is wrong or has been used. Enter the next code that your app shows, or a recovery code"
 _REFUSED = "The name, password or code is wrong, or the code has been used. An administrator can reset your account"
 _INVALID_INVITATION = "This invitation is invalid, has expired or has been used. Ask an administrator for a new one"
 
@@ -58,6 +60,10 @@ class SecondFactorNeeded(Forbidden):
         super().__init__("This account needs a second factor: add a key to an authenticator app, and enter its code")
 
 
+class _WrongCode(Forbidden):
+    """The password or the session is right, but the code is not."""
+
+
 def invited(view: View, token: str) -> IdentityRecord:
     """Return the account of an invitation. Raises Forbidden, also if its author could no longer issue it."""
     invitation = accounts.invitation_of(view, token)
@@ -70,12 +76,17 @@ def invited(view: View, token: str) -> IdentityRecord:
 
 
 class PasswordLogins:
-    """The logins with a password on this member. Methods return a new session's secret and record."""
+    """The logins with a password on this member. `log_in` and `accept` return a new session's secret and record.
+
+    The other methods act on the caller's own account. They raise Invalid if the caller has none, Forbidden for a wrong
+    password or code, and OverBudget after too many of those.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._throttle = throttle.Throttle()
         self._hashing = trio.CapacityLimiter(_CONCURRENT_HASHES)
+        self._rating = trio.CapacityLimiter(1)
 
     async def log_in(self, name: str, attempt: Attempt) -> tuple[str, Login]:
         """Verify a password and a code.
@@ -96,10 +107,9 @@ class PasswordLogins:
         codes = [throttle.code_counter(account)]
         self._throttle.check([*counters, *codes], trio.current_time())
         self._throttle.add(counters, trio.current_time())
-        password = attempt.password[: accounts.MAX_PASSWORD_LENGTH + 1]
         secret = logins.new_secret()
         try:
-            if not await self._hash(lambda: accounts.is_password(password, known.password_hash)):
+            if not await self._is_password(attempt.password, known):
                 raise Forbidden(_REFUSED)
             self._throttle.check(codes, trio.current_time())
             self._throttle.add(codes, trio.current_time())
@@ -110,6 +120,9 @@ class PasswordLogins:
                 self._throttle.forgive([*counters, *codes])
             else:  # An unknown name may be a password that was typed into the wrong field.
                 logger.warning("login refused", account=name if id else "", address=attempt.address)
+            if isinstance(error, _WrongCode):
+                with _acting_as(id, name, attempt):
+                    await self._count_wrong_code(id, name, attempt.code)
             raise
         self._throttle.forgive([*counters, *codes])
         return secret, login
@@ -123,7 +136,7 @@ class PasswordLogins:
         """
         id = logins.id_of(token)
         name = invited(self._store.view(), token).name
-        accounts.check_new_password(attempt.password, name)
+        await password_strength.check(attempt.password, name, self._rating)
         password_hash = await self._hash(lambda: accounts.hash_password(attempt.password))
         secret = logins.new_secret()
 
@@ -133,6 +146,129 @@ class PasswordLogins:
 
         with _acting_as(id, name, attempt):
             return secret, await self._transact(id, write)
+
+    async def confirm(self, caller: Caller, code: str) -> None:
+        """Verify a code, which then counts as fresh in the caller's session for five minutes."""
+        self._require_second_factor(caller)
+
+        def change(tx: Tx, credentials: Credentials) -> Credentials:
+            login = tx.get(LOGINS, caller.session)
+            assert login is not None, "the caller is still trusted"
+            tx.put(LOGINS, caller.session, msgspec.structs.replace(login, confirmed_until=time.time() + _FRESH_SECONDS))
+            return credentials
+
+        await self._change(caller, None, code, "entered a fresh code for", change)
+
+    async def change_password(self, caller: Caller, password: str, code: str, new_password: str) -> None:
+        """Replace the password, and end the account's other logins. Raises Invalid if the new password is weak."""
+        _id, account, _credentials = self._account_of(caller)
+        await password_strength.check(new_password, account.name, self._rating)
+        if new_password == password:
+            raise Invalid("The new password is the same as the current password. Choose a different password")
+        password_hash = await self._hash(lambda: accounts.hash_password(new_password))
+
+        def change(tx: Tx, credentials: Credentials) -> Credentials:
+            logins.revoke_others(tx, caller)
+            return msgspec.structs.replace(credentials, password_hash=password_hash, wrong_codes=0)
+
+        await self._change(caller, password, code, "changed the password of", change)
+
+    async def change_second_factor(
+        self, caller: Caller, password: str, code: str, totp_key: str, new_code: str
+    ) -> None:
+        """Set the second factor, or remove it if `totp_key` is "". This ends the account's other logins.
+
+        Raises:
+            Invalid: `new_code` does not fit the key, or the account must keep its second factor.
+        """
+        _id, account, _credentials = self._account_of(caller)
+        if not totp_key and accounts.needs_second_factor(self._store.view(), account):
+            raise Invalid("Your account must have a second factor. You can replace it, but not remove it")
+        new = accounts.with_second_factor(Credentials(), totp_key, new_code) if totp_key else Credentials()
+
+        def change(tx: Tx, credentials: Credentials) -> Credentials:
+            logins.revoke_others(tx, caller)
+            kept = credentials.recovery_hashes if totp_key else []
+            return msgspec.structs.replace(
+                credentials, totp_key=totp_key, last_step=new.last_step, recovery_hashes=kept
+            )
+
+        await self._change(caller, password, code, f"{'set' if totp_key else 'removed'} the second factor of", change)
+
+    async def replace_recovery_codes(self, caller: Caller, password: str, code: str) -> list[str]:
+        """Return new recovery codes, which replace all earlier ones."""
+        self._require_second_factor(caller)
+        codes = accounts.new_recovery_codes()
+
+        def change(_tx: Tx, credentials: Credentials) -> Credentials:
+            return msgspec.structs.replace(credentials, recovery_hashes=list(map(accounts.recovery_hash, codes)))
+
+        await self._change(caller, password, code, "created recovery codes for", change)
+        return codes
+
+    def _account_of(self, caller: Caller) -> tuple[str, IdentityRecord, Credentials]:
+        view = self._store.view()
+        id = caller.identity.name if caller.identity and caller.identity.kind is IdentityKind.PASSWORD else ""
+        account = view.get(IDENTITIES, id, PASSWORD)
+        credentials = view.get(CREDENTIALS, id)
+        if account is None or credentials is None:
+            raise Invalid("You are not logged in with a password, so you have no password or code on this server")
+        return id, account, credentials
+
+    def _require_second_factor(self, caller: Caller) -> None:
+        _id, _account, credentials = self._account_of(caller)
+        if not credentials.totp_key:
+            raise Invalid("Your account has no second factor. Set one up on the Account page first")
+
+    async def _change(
+        self,
+        caller: Caller,
+        password: str | None,
+        code: str,
+        action: str,
+        change: Callable[[Tx, Credentials], Credentials],
+    ) -> None:
+        """Verify the code and, unless it is None, the password, and store the credentials that `change` returns.
+
+        Args:
+            action: What the history says, before the account's name.
+        """
+        id, account, known = self._account_of(caller)
+        self._store.check_quorum()  # Otherwise the right credentials would count as a failure.
+        # Guesses from a stolen session must not keep the owner from logging in and ending that session.
+        counters = [throttle.code_counter(f"session {caller.session}")]
+        self._throttle.check(counters, trio.current_time())
+        self._throttle.add(counters, trio.current_time())
+        if password is not None and not await self._is_password(password, known):
+            raise Forbidden("The current password is wrong")
+
+        def write(tx: Tx) -> None:
+            trust.check_still_trusted(caller, tx)
+            credentials = tx.get(CREDENTIALS, id)
+            if credentials is None or credentials.password_hash != known.password_hash:
+                raise Forbidden("The password has just been changed. Try again with the new password")
+            if credentials.totp_key and (credentials := accounts.use_code(credentials, code, time.time())) is None:
+                raise _WrongCode(_WRONG_CODE)
+            tx.put(CREDENTIALS, id, change(tx, credentials))
+
+        try:
+            await self._store.transact(write, requestor=caller.author, request=f"{action} {account.name}")
+        except _WrongCode:
+            await self._count_wrong_code(id, account.name, code)
+            raise
+        self._throttle.forgive(counters)
+
+    async def _count_wrong_code(self, id: str, name: str, code: str) -> None:
+        with suppress(Unavailable):  # A different error would reveal that the password is right.
+            await self._store.transact(
+                lambda tx: accounts.count_wrong_code(tx, id, code),
+                requestor=accounts.author_of(id),
+                request=f"entered a wrong code for {name}",
+            )
+
+    async def _is_password(self, password: str, credentials: Credentials) -> bool:
+        bounded = password[: password_strength.MAX_LENGTH + 1]
+        return await self._hash(lambda: accounts.is_password(bounded, credentials.password_hash))
 
     async def _hash(self, work: Callable[[], T]) -> T:
         return await trio.to_thread.run_sync(work, limiter=self._hashing)
@@ -152,10 +288,9 @@ def _log_in(tx: Tx, id: str, verified_hash: str, attempt: Attempt, secret: str) 
         raise Forbidden(_REFUSED)
     if not credentials.totp_key:
         return _start_session(tx, id, _enrolled(tx, id, record, credentials, attempt), attempt, secret)
-    step = accounts.step_of(credentials.totp_key, attempt.code, time.time())
-    if step <= credentials.last_step:
-        raise Forbidden(_REFUSED)
-    return _start_session(tx, id, msgspec.structs.replace(credentials, last_step=step), attempt, secret)
+    if (used := accounts.use_code(credentials, attempt.code, time.time())) is None:
+        raise _WrongCode(_REFUSED)
+    return _start_session(tx, id, used, attempt, secret)
 
 
 def _enrolled(tx: Tx, id: str, record: IdentityRecord, credentials: Credentials, attempt: Attempt) -> Credentials:
@@ -172,6 +307,6 @@ def _start_session(tx: Tx, id: str, credentials: Credentials, attempt: Attempt, 
     sources = list(dict.fromkeys([*attempt.sources, *credentials.sources]))
     tx.put(CREDENTIALS, id, msgspec.structs.replace(credentials, sources=sources[:_KNOWN_SOURCES]))
     until = time.time() + 3600 * int(value_of(tx, 0, LOGIN_EXPIRY))
-    login = logins.new_session(accounts.author_of(id), secret, until)
+    login = logins.new_session(tx, accounts.author_of(id), secret, until, attempt.address)
     logins.add_session(tx, logins.id_of(secret), login)
     return login

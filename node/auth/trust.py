@@ -271,7 +271,9 @@ class Authenticator:
             return False
         if 0 < caller.expires_at <= time.time():
             return False
-        if is_local(caller.session) and self.browser_logins.get(self._store.view(), caller.session) is None:
+        # Only the member to which a browser is connected knows its local login, and its latest activity.
+        is_browser = caller.session and caller.member is None
+        if is_browser and self.browser_logins.get(self._store.view(), caller.session) is None:
             return False
         if caller.is_daemon:
             return self.member_of(caller.peer.fingerprint) != 0

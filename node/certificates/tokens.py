@@ -25,6 +25,7 @@ from lxdnode.node.records import lifecycle_events
 from lxdnode.node.records.auth import CREDENTIALS, GROUPS, IDENTITIES, LOGINS
 from lxdnode.node.records.certificates import JOIN_TOKENS, TOKEN_TABLES, TOKENS, Token
 from lxdnode.node.records.members import STANDALONE
+from lxdnode.node.records.projects import PROJECTS
 from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.store.tables import Table, Tx, View
 
@@ -103,9 +104,11 @@ def revoke_with_logins(tx: Tx, issuer: str) -> None:
 def revoke_of_suspended_accounts(tx: Tx) -> None:
     """Delete the tokens and logins of the accounts that lack a required second factor, before `tx` can revive them.
 
-    They stopped working with a promotion or a stricter setting, so their user could not even log out.
+    They stopped working with a promotion, a lifted restriction or a stricter setting, so their user could not even
+    log out.
     """
-    if not any(table in (IDENTITIES.name, GROUPS.name, SETTINGS.name) for table, _group, _id in tx.written_keys):
+    tables = (IDENTITIES.name, GROUPS.name, PROJECTS.name, SETTINGS.name)
+    if not any(table in tables for table, _group, _id in tx.written_keys):
         return
     before = tx.peek
     issuers = {login.author for _id, login in before.all(LOGINS)}
@@ -167,6 +170,10 @@ class TokenOperation(msgspec.Struct, frozen=True):
     token: Token
     status: int = RUNNING
     is_join: bool = False
+
+    def without_secret(self) -> "TokenOperation":
+        """Return the operation for a client that may see and revoke the token, but not use it."""
+        return msgspec.structs.replace(self, token=msgspec.structs.replace(self.token, secret=""))
 
     def render(self) -> dict[str, Any]:
         """Return the operation as an LXD API object."""

@@ -12,6 +12,7 @@ import click
 
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.history import format_author
 from lxdnode.node.cli.output import ask, escape_unprintable, format_option, format_time, show
 from lxdnode.node.settings.addresses import with_port
 
@@ -125,6 +126,8 @@ def _default_source_address() -> str:
 def list_logins(outer_directory: str | None, /, directory: str | None, style: str) -> None:
     """List the logins to the web UI, including the links that have not been used yet."""
     logins = Client(state_directory(directory or outer_directory)).request("GET", "/1.0/logins?recursion=1")
+    for login in logins if style in ("table", "csv") else ():
+        login["author"] = format_author(login)
     show(logins, ("id", "author", "redeemed", "created_at", "expires_at"), style)
 
 

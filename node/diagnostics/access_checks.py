@@ -1,28 +1,42 @@
-"""Diagnostic check of roles and groups."""
+"""Diagnostic check of accounts, roles and groups."""
 
 from collections.abc import Iterator
 
-from lxdnode.node.auth import common_roles, groups
+from lxdnode.node.auth import accounts, common_roles, directory, groups, root_access
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
-from lxdnode.node.records.auth import GROUPS, PROVIDER_GROUPS
+from lxdnode.node.records.auth import CREDENTIALS, GROUPS, PASSWORD, PROVIDER_GROUPS
 from lxdnode.node.records.lifecycle_events import url
 from lxdnode.node.settings.oidc import GROUPS_CLAIM
 from lxdnode.node.settings.settings import value_of
 
 
 def check_access(context: Context) -> Iterator[Finding]:
-    """Check for groups that allow more than they seem to, and for mappings that have no effect. Blocks."""
+    """Check for stolen passwords, groups that allow more than they seem to, and mappings without effect. Blocks."""
     view = context.view
+    for account in directory.list_all(view, PASSWORD):
+        credentials = view.get(CREDENTIALS, account.id)
+        if credentials and credentials.wrong_codes >= accounts.SUSPICIOUS_WRONG_CODES and not account.record.blocked:
+            yield Finding(
+                FindingType.REPEATED_WRONG_CODES,
+                "moderate",
+                f'Someone who has the password or a login of account "{account.name}" has entered '
+                f"{credentials.wrong_codes} wrong codes in a row. The password may be stolen",
+                f"Ask {account.name} to change the password on the Account page, "
+                f"or run: lxd-node auth reset {account.name}",
+                account.name,
+                url("auth", "identities", PASSWORD, account.id),
+                cluster_wide=True,
+            )
     used = {id for holder in common_roles.list_holders(view) for id in holder.groups}
     for group in filter(None, (view.get(GROUPS, id) for id in sorted(used))):
-        for project in common_roles.unconfined_projects(view, groups.permission_grants(view, group.permissions)):
+        for project, cause, remedy in root_access.openings(view, groups.permission_grants(view, group.permissions)):
             yield Finding(
                 FindingType.ROLE_AMOUNTS_TO_ROOT,
                 "moderate",
-                f'Group "{group.name}" may configure instances in project "{project}", which is not restricted. '
-                "Its members can become root on the hosts",
-                f"Run: lxc project set {project} restricted=true",
+                f'The members of group "{group.name}" can become root on the hosts, '
+                f'because project "{project}" {cause}',
+                remedy,
                 f"{group.name}: {project}",
                 url("projects", project),
                 cluster_wide=True,

@@ -15,6 +15,7 @@ class FindingType(StrEnum):
 
     # Access
     ROLE_AMOUNTS_TO_ROOT = "Role amounts to root access"
+    REPEATED_WRONG_CODES = "Repeated wrong codes for an account"
     PROVIDER_GROUPS_IGNORED = "Groups of the identity provider are ignored"
     SINGLE_SIGN_ON_INCOMPLETE = "Single sign-on is incomplete"
     IDENTITY_PROVIDER_UNAVAILABLE = "Identity provider is unavailable"

@@ -17,6 +17,9 @@ class Login(Record, frozen=True):
         session_until: Unix time at which the session will expire.
         refresh_token: The encrypted token with which an OIDC user's session can be renewed until `session_until`.
         renew_at: Unix time at which that is due.
+        idle_at: Unix time at which the session ends unless its person is active before, or 0 for never.
+        confirmed_until: Unix time until which the last code that was entered in the session counts as fresh.
+        address: The client's address when it logged in without a link, or "".
     """
 
     author: str
@@ -28,6 +31,9 @@ class Login(Record, frozen=True):
     is_redeemed: bool = False
     refresh_token: str = ""
     renew_at: float = 0
+    idle_at: float = 0
+    confirmed_until: float = 0
+    address: str = ""
 
 
 LOGINS = Table("logins", Login)
@@ -77,6 +83,8 @@ class Credentials(Record, frozen=True):
         totp_key: The key of the second factor in base32, or "".
         last_step: The time step of the last code that was used. No earlier or equal one is accepted.
         sources: The networks and the hashed browsers from which it has last logged in, newest first.
+        recovery_hashes: The hex SHA-256 of each unused recovery code.
+        wrong_codes: How many wrong codes in a row came with the right password, or from one of the account's logins.
     """
 
     password_hash: str = ""
@@ -84,6 +92,8 @@ class Credentials(Record, frozen=True):
     last_step: int = 0
     sources: list[str] = []
     invitation: Invitation | None = None
+    recovery_hashes: list[str] = []
+    wrong_codes: int = 0
 
 
 class GroupPermission(Record, frozen=True, order=True):

@@ -58,6 +58,7 @@ class Configuration:
         requestor: str,
         request: str,
         check: Callable[[View], None] = lambda _view: None,
+        admit: Callable[[Tx], None] = lambda _tx: None,
     ) -> None:
         """Validate, apply and commit a server configuration change.
 
@@ -66,6 +67,7 @@ class Configuration:
         Args:
             replace: Replace the whole configuration instead of only the given keys.
             check: Called inside the transaction, and may raise to reject the change.
+            admit: Like `check`, but called after the keys have been written.
         """
         password = values.get(PASSWORD)
         hashed = (
@@ -85,6 +87,7 @@ class Configuration:
         def rule(tx: Tx) -> None:
             check(tx)
             self._write(tx, values, hashed, replace)
+            admit(tx)
 
         async with self._node.locks.hold_named("configuration", request):
             volumes = self._volumes()

@@ -69,6 +69,7 @@ def _minutes(value: str) -> None:
 
 
 LOGIN_EXPIRY = "core.ui_login_hours"
+LOGIN_IDLE = "core.ui_idle_minutes"
 HEALING_THRESHOLD, WATCHDOG_DEVICE = "cluster.healing_threshold", "cluster.watchdog_device"
 OVERLAY_ENCRYPTION = "network.overlay.encryption"
 VM_STATEFUL = "instances.migration.stateful"
@@ -79,6 +80,13 @@ HEALING_BOOT_GRACE = "cluster.healing_boot_grace"
 HEALING_RESTART_GRACE = "cluster.healing_restart_grace"
 MIN_HEALING_THRESHOLD = 5
 RECOMMENDED_HEALING_THRESHOLD = "30"
+
+
+@accepts("number of minutes")
+def _idle_minutes(value: str) -> None:
+    _integer(value)
+    if value and int(value) != 0 and not 5 <= int(value) <= 60 * 24 * 365:
+        raise ValueError("value must be 0, or from 5 minutes to a year")
 
 
 @accepts("integer")
@@ -390,11 +398,18 @@ SERVER_KEYS = Table(
             doc="Hours for which a new login to the web UI is valid",
         ),
         Key(
+            LOGIN_IDLE,
+            _idle_minutes,
+            "60",
+            live=True,
+            doc="Minutes without input after which a login to the web UI ends. At least 5, or 0 for no limit",
+        ),
+        Key(
             SECOND_FACTOR,
             one_of("admins", "all", "none"),
             "admins",
             live=True,
-            doc="The accounts that need a TOTP code besides their password. `admins` includes those who manage roles",
+            doc="The accounts that need a TOTP code besides their password. `admins` means all who can become root",
         ),
         Key(
             "core.debug_address",

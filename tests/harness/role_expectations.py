@@ -90,6 +90,7 @@ _RULES = [
     (r"GET (metadata/[a-z-]+|cluster(/(members|groups)(/x)?)?|auth/(roles|identities/current))", ANYONE),
     (r"GET (certificates|logins|downloads/.*)|POST (logins|downloads)", ANYONE),
     (r"GET auth/identities(/x)?|POST (logins/password|auth/invitations/(show|accept))", ANYONE),
+    (r"POST (logins/current/(activity|confirm)|auth/account/.*)", ANYONE),
     (r"POST auth/identities/tls", "create identities"),
     *_collection("auth/identities/x", "identities"),
     *_collection("auth/groups", "groups", "view groups"),

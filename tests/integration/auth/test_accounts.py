@@ -1,12 +1,13 @@
 """Invitations, passwords and second factors on a cluster."""
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 
 from tests.harness.accounts import PASSWORD, TOTP_KEY, totp_code
-from tests.harness.daemons import ApiError, Cluster, Daemon
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.restricted import Client
 
 pytestmark = pytest.mark.slow
@@ -93,6 +94,7 @@ def test_account_follows_its_roles(cluster: Cluster) -> None:
     assert log_in(cluster[3], "bob") == {"secret": "", "needs_second_factor": True}
     admin = browser_of(log_in(cluster[3], "bob", totp_key=TOTP_KEY, code=totp_code()))
     assert user_of(viewer, cluster[3]) == "", "its password alone has opened that session"
+    admin.call(cluster[3], "POST", "/1.0/logins/current/confirm", {"code": totp_code(steps_ahead=1)})
     token = admin.call(cluster[3], "POST", INVITATIONS, {"name": "eve", "role": "viewer"})["path"].partition("=")[2]
 
     cluster[1].patch(url, {"blocked": True})
@@ -103,3 +105,28 @@ def test_account_follows_its_roles(cluster: Cluster) -> None:
         accept(cluster[2], token)
     cluster[1].delete(url)
     assert "bob" not in json.dumps(cluster[1].get("/1.0/auth/identities?recursion=1"))
+
+
+def test_recovery_code_works_once_and_wrong_codes_raise_a_warning(cluster: Cluster) -> None:
+    def status_of(member: Daemon, code: str) -> int:
+        body = {"name": "cleo", "password": PASSWORD, "code": code}
+        return Client().request(member, "POST", "/1.0/logins/password", body)[0]
+
+    def is_warned() -> bool:
+        return "repeated_wrong_codes" in json.dumps(cluster[1].get("/internal/doctor"))
+
+    cleo = accept(cluster[1], invite(cluster[1], "cleo", role="viewer"), totp_key=TOTP_KEY, code=totp_code())
+    proof = {"password": PASSWORD, "code": totp_code(steps_ahead=1)}
+    codes = cleo.call(cluster[1], "POST", "/1.0/auth/account/recovery-codes", proof)["codes"]
+    with ThreadPoolExecutor() as pool:
+        assert sorted(pool.map(status_of, cluster.members, [codes[0]] * 3)) == [200, 403, 403]
+    assert not is_warned()
+
+    assert [status_of(member, "12345") for member in cluster.members] == [403] * 3  # The two above count too.
+    within(60, "the warning", is_warned)
+    change = {"password": PASSWORD, "code": codes[1], "new_password": "lantern orbit fudge 91"}
+    cleo.call(cluster[1], "POST", "/1.0/auth/account/password", change)
+    within(60, "the end of the warning", lambda: not is_warned())
+    table = cluster[1].command("history", "--author", "cleo").stdout.decode()
+    assert "Changed the password of cleo" in table
+    assert "password:" not in table

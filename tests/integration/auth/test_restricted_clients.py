@@ -53,6 +53,7 @@ WITHOUT_PROJECT = re.compile(
     r"(?<!/addresses)(?<!/evacuation)(?<!/usage-history)(?<!/removal))"
     r"|(PUT|PATCH) /1\.0/certificates/.*|\w+ /1\.0/(operations/|downloads).*"
     r"|GET /(ui.*|1\.0/(logins|projects))|POST /1\.0/logins(/password)?|DELETE /1\.0/logins/.*"
+    r"|POST /1\.0/(logins/current/(activity|confirm)|auth/account/.*)"
     r"|GET /1\.0/auth/(explain|roles|identities(/<method>|/current)?)|\w+ /oidc/.*"
 )
 IN_PROJECT = re.compile(
