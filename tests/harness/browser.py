@@ -216,7 +216,7 @@ def page_paths(member: Daemon, instance: str, volume: str) -> list[str]:
         *("/networks/lxdbr0/forwards", "/acls", "/addresses", "/placement-groups", "/trash"),
         *("/volumes", f"/volumes/default/{member.name}/{volume}", "/projects", "/projects/default"),
         *("/backups", "/backups/stored", "/backup-targets"),
-        *("/access", "/access/identities", "/access/groups", "/access/mappings"),
+        *("/account", "/access", "/access/identities", "/access/groups", "/access/mappings"),
         certificate.replace("certificates", "identities/tls"),
         *("/certificates", certificate, "/operations", "/notifications", "/history", "/settings", "/no-such-page"),
     ]

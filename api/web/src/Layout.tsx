@@ -17,6 +17,7 @@ import { closeShell, closeShells, useShells } from "./components/shells";
 import { ScopeContext, useParameter, useScope } from "./context";
 import { helpFor, manualLink } from "./manual";
 import { entryOf, mayOpen, menuOf } from "./menu";
+import { Account } from "./pages/Account";
 import { Cluster } from "./pages/Cluster";
 import { History } from "./pages/History";
 import { Home } from "./pages/Home";
@@ -81,6 +82,7 @@ const ROUTES: Record<string, ReactNode> = {
   "volumes/:pool/:member/:name/*": <VolumeDetail />,
   projects: <Projects />,
   "projects/:name/*": <ProjectDetail />,
+  account: <Account />,
   "access/*": <AccessPage />,
   "identities/:method/:id": <IdentityDetail />,
   "groups/:name": <GroupDetail />,
@@ -264,6 +266,8 @@ function TopBar({ user }: { user: CurrentIdentity }) {
 }
 
 function UserMenu({ user }: { user: CurrentIdentity }) {
+  const { link } = useScope();
+  const navigate = useNavigate();
   const logOut = async () => {
     // Without quorum the login cannot be revoked, but this browser still forgets it.
     await call("DELETE", urls.logins.current).catch(() => undefined);
@@ -278,6 +282,7 @@ function UserMenu({ user }: { user: CurrentIdentity }) {
   );
   return (
     <Menu name={`User menu of ${nameOf(user)}`} face={face}>
+      <Trigger label="Account" icon={UserRound} onSelect={() => navigate(link("/account"))} />
       <Trigger label="Light theme" icon={Sun} onSelect={() => applyTheme("light")} />
       <Trigger label="Dark theme" icon={Moon} onSelect={() => applyTheme("dark")} />
       <Trigger label="System theme" icon={Monitor} onSelect={() => applyTheme("")} />

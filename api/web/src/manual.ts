@@ -32,6 +32,7 @@ const HELP = new Map(
     operations: "operations",
     history: "web-ui",
     access: "access",
+    account: "web-ui",
     projects: "projects",
     certificates: "authentication",
     settings: "reference/configuration",

@@ -30,6 +30,7 @@ const AUDIENCE: Record<string, (rights: Rights) => boolean> = {
   access: (rights) => accessTabs(rights).length > 0,
   identities: ({ onServer }) => onServer("can_view_identities"),
   groups: ({ onServer }) => onServer("can_view_groups"),
+  account: () => true,
   manual: () => true,
   "*": () => true,
 };

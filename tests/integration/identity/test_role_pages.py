@@ -86,7 +86,7 @@ def test_one_form_grants_a_terminal_until_it_is_revoked(member: Daemon, alice: C
     expect(ui.page.locator(".page-header button")).to_have_count(0)
     assert ui.take_errors(SEEMS_OFFLINE) == []
 
-    admin.confirm('Revoke user of instance "web" in project "default" from alice')
+    admin.confirm("Revoke", menu='alice as user of instance "web" in project "default"')
     ui.see("but have no role")
 
 
@@ -159,12 +159,12 @@ def test_groups_mappings_and_identities(member: Daemon, alice: Client, admin: Ui
 
     admin.go("/access/mappings")
     admin.confirm("Map a group", {"Provider's group": "/org/staff"})
-    admin.button("Edit mapping /org/staff").click()
+    admin.choose("Edit", "More actions for /org/staff")
     admin.field("team").check()
     admin.button("Save").click()
     expect(admin.page.get_by_role("dialog")).to_have_count(0)
     assert member.get("/1.0/auth/groups/team")["identity_provider_groups"] == ["/org/staff"]
-    admin.confirm("Delete mapping /org/staff")
+    admin.confirm("Delete", menu="More actions for /org/staff")
 
     admin.follow("Identities")
     admin.button("Create TLS identity").click()
@@ -173,21 +173,21 @@ def test_groups_mappings_and_identities(member: Daemon, alice: Client, admin: Ui
     admin.see("lxc remote add")
     admin.button("Close").click()
     admin.follow("ci")
-    admin.confirm("Delete identity ci")
+    admin.confirm("Delete", menu="More actions")
 
     admin.follow("alice")
     admin.field("team").check()
     admin.save()
     assert status() == 200
-    admin.button("Explain access").click()
+    admin.choose("Explain access")
     admin.fill(permission)
     admin.button("Explain").click()
     admin.see('is in group "team"')
     admin.button("Close").click()
-    admin.confirm("Block")
+    admin.confirm("Block", menu="More actions")
     assert status() == 403
-    admin.button("Unblock").click()
-    expect(admin.button("Block")).to_be_visible()
+    admin.choose("Unblock")
+    admin.see("Unblocked alice")
     assert status() == 200
 
     admin.go("/groups/team")

@@ -1,5 +1,6 @@
 /** Requests to the REST API. */
 
+import { whileWaiting } from "./activity";
 import { currentSecret, session } from "./session";
 import type { Operation } from "./types";
 
@@ -48,26 +49,49 @@ interface Options {
   body?: unknown;
   etag?: string;
   signal?: AbortSignal;
+  /** The last administrator has agreed to lose that role. */
+  stepsDown?: boolean;
+}
+
+export type Safeguard = "code" | "step-down";
+/** The errors of `node/auth/safeguards.py`, after which a request is repeated if the user confirms it. */
+const SAFEGUARDS = new Map<unknown, Safeguard>([
+  ["This change gives lasting access, so it needs a fresh code", "code"],
+  ["You are the last administrator, and this change would end your access", "step-down"],
+]);
+let ask: ((kind: Safeguard) => Promise<boolean>) | undefined;
+
+/** Set the function that asks the user, and that resolves to whether the request is to be repeated. */
+export function onSafeguard(listener: typeof ask): void {
+  ask = listener;
 }
 
 /** Send a request, and return the response if it is successful. A body that is not a Blob is sent as JSON. */
-export async function send(method: string, url: string, { body, etag, signal }: Options = {}): Promise<Response> {
+export async function send(method: string, url: string, options: Options = {}): Promise<Response> {
+  const { body, etag, signal, stepsDown } = options;
   const headers = new Headers();
   const secret = await currentSecret();
   if (secret) headers.set("Authorization", `Bearer ${secret}`);
+  if (stepsDown) headers.set("X-LXD-Node-Step-Down", "true");
   if (etag) headers.set("If-Match", etag);
   if (body !== undefined)
     headers.set("Content-Type", body instanceof Blob ? "application/octet-stream" : "application/json");
   let response: Response;
   try {
     const data = body === undefined || body instanceof Blob ? body : JSON.stringify(body);
-    response = await fetch(url, { method, headers, body: data, signal, cache: "no-store" });
+    const sent = fetch(url, { method, headers, body: data, signal, cache: "no-store" });
+    response = await (body instanceof Blob ? whileWaiting(sent) : sent);
   } catch (error) {
     if (signal?.aborted) throw error;
     throw new ApiError("The server cannot be reached", 0);
   }
   if (response.ok) return response;
   const envelope = await response.json().catch(() => ({}));
+  const safeguard = SAFEGUARDS.get(envelope.error);
+  if (safeguard && ask) {
+    if (!(await ask(safeguard))) throw new ApiError("Nothing was changed, because you did not confirm it", 403);
+    return send(method, url, { ...options, stepsDown: stepsDown || safeguard === "step-down" });
+  }
   throw new ApiError(errorText(envelope) || `HTTP status ${response.status}`, response.status);
 }
 
@@ -101,7 +125,7 @@ const RESTART_SECONDS = 60;
 export async function wait(id: string, project?: string): Promise<Operation> {
   for (let attempt = 0; ; attempt++) {
     try {
-      const { data } = await get<Operation>(query(path`/1.0/operations/${id}/wait`, { project }));
+      const { data } = await whileWaiting(get<Operation>(query(path`/1.0/operations/${id}/wait`, { project })));
       if (data.status_code !== 200) throw new ApiError(errorText(data) || data.status, data.status_code);
       return data;
     } catch (error) {

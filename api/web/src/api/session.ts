@@ -2,6 +2,8 @@
 
 const SECRET = "lxd-node.session";
 const RENEWAL = "lxd-node.renewal";
+const ACTIVE = "lxd-node.active";
+const REPORT_MS = 60_000;
 const RETRY_MS = 10_000;
 const MIN_DELAY_MS = 500;
 /** Timers stand still while a computer sleeps, and other tabs log in, so the schedule is read again after this time. */
@@ -21,6 +23,8 @@ export interface Session {
 export const session = {
   get: () => localStorage.getItem(SECRET),
   set({ secret, expires_in = 0, renew_in = null }: Session) {
+    // A new login counts as activity, but a renewal does not.
+    if (secret !== session.get()) localStorage.setItem(ACTIVE, String(Date.now()));
     localStorage.setItem(SECRET, secret);
     if (renew_in === null) localStorage.removeItem(RENEWAL);
     else schedule({ due: Date.now() + 1000 * renew_in, expiry: Date.now() + 1000 * expires_in });
@@ -30,6 +34,13 @@ export const session = {
     localStorage.removeItem(RENEWAL);
   },
 };
+
+/** Return whether the server should hear of a person's activity now. If so, the next report is due in a minute. */
+export function isReportDue(): boolean {
+  if (!session.get() || Math.abs(Date.now() - Number(localStorage.getItem(ACTIVE))) < REPORT_MS) return false;
+  localStorage.setItem(ACTIVE, String(Date.now()));
+  return true;
+}
 
 interface Renewal {
   due: number;

@@ -1,5 +1,6 @@
 /** Uploads with progress, which `fetch` does not report. */
 
+import { whileWaiting } from "./activity";
 import { ApiError, errorText } from "./client";
 import { currentSecret } from "./session";
 
@@ -12,10 +13,12 @@ export async function uploadFile(url: string, file: Blob, onProgress: (sent: num
   request.setRequestHeader("Content-Type", "application/octet-stream");
   if (secret) request.setRequestHeader("Authorization", `Bearer ${secret}`);
   request.upload.onprogress = (event) => onProgress(event.loaded);
-  await new Promise((resolve) => {
-    request.onloadend = resolve;
-    request.send(file);
-  });
+  await whileWaiting(
+    new Promise((resolve) => {
+      request.onloadend = resolve;
+      request.send(file);
+    }),
+  );
   if (!request.status) throw new ApiError("The connection broke, so the file may be incomplete. Upload it again", 0);
   if (request.status >= 300)
     throw new ApiError(errorText(request.response ?? {}) || `HTTP status ${request.status}`, request.status);

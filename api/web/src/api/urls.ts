@@ -42,7 +42,14 @@ export const logins = {
   ...collection("/1.0/logins"),
   redeem: "/1.0/logins/redeem",
   current: "/1.0/logins/current",
+  confirm: "/1.0/logins/current/confirm",
+  own: "/1.0/logins?recursion=1&own=true",
   password: "/1.0/logins/password",
+};
+export const account = {
+  password: "/1.0/auth/account/password",
+  secondFactor: "/1.0/auth/account/second-factor",
+  recoveryCodes: "/1.0/auth/account/recovery-codes",
 };
 export const invitations = {
   all: "/1.0/auth/invitations",

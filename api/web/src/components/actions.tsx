@@ -130,7 +130,8 @@ export function DialogAction(props: DialogProps) {
   );
 }
 
-function FormDialog(props: DialogProps & { onClose: () => void }) {
+/** The dialog of a `DialogAction`, which is open while it is rendered. */
+export function FormDialog(props: DialogProps & { onClose: () => void }) {
   const { title, label, submit, kind, done, run, result, children, onClose } = props;
   const request = useRequest();
   // A title that counts objects would change while the request works through them.

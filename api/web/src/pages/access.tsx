@@ -43,7 +43,7 @@ export function AccessPage() {
   const scope = useScope();
   const tabs = accessTabs(scope);
   return (
-    <Page title="Access">
+    <Page title="Access" subtitle="Who can log in, and what they may do.">
       <Tabs base="/access" tabs={tabs.map(({ label, path }) => [label, path])} />
       <Routes>
         {tabs.map(({ path, element }) => (

@@ -11,6 +11,7 @@ import { Check, Copyable, Empty, Input, ListInput, Load, Section, TextArea } fro
 import { useNames } from "../context";
 import * as format from "../format";
 import { wordFor } from "../states";
+import { authorOf } from "./History";
 import { DetailPage, ListPage } from "./resource";
 
 export function Certificates() {
@@ -104,7 +105,7 @@ function Logins() {
               </Empty>
             }
             columns={[
-              { title: "Requested by", text: (row) => format.shorten(row.author) },
+              { title: "Requested by", text: (row) => authorOf(row) },
               { title: "Created", text: (row) => format.time(row.created_at), minor: true },
               { title: "Expires", text: (row) => format.time(row.expires_at) },
             ]}
@@ -112,7 +113,7 @@ function Logins() {
               <DialogAction
                 label="Revoke"
                 kind="danger"
-                title={`Revoke the login of ${format.shorten(row.author)} from ${format.time(row.created_at)}?`}
+                title={`Revoke the login of ${authorOf(row)} from ${format.time(row.created_at)}?`}
                 done="Revoked the login"
                 run={() => call("DELETE", urls.logins.one(row.id))}
               >

@@ -1,11 +1,13 @@
 /** The pages of groups, which hold the permissions, and of the identity provider's groups that map to them. */
 
+import { Building2, Pencil, Plus, Trash2, Users } from "lucide-react";
 import { useState } from "react";
 import { Link, useNavigate } from "react-router-dom";
 import { call, path, query } from "../api/client";
 import { useApi } from "../api/live";
 import type { AuthIdentity, Group, Metadata, Permission, ProviderGroup } from "../api/types";
 import * as urls from "../api/urls";
+import { Menu } from "../components/Menu";
 import { Table } from "../components/Table";
 import { Delete, DialogAction, type Values } from "../components/actions";
 import { Check, Empty, Facts, Input, ListInput, Load, Page, Section, Select } from "../components/basics";
@@ -95,7 +97,11 @@ export function Groups() {
             rows={rows}
             id={(row) => row.name}
             searchable
-            empty={<Empty title="No groups yet">A group gives its members any set of permissions.</Empty>}
+            empty={
+              <Empty title="No groups yet" icon={Users}>
+                A group gives its members any set of permissions.
+              </Empty>
+            }
             columns={[
               {
                 title: "Name",
@@ -106,6 +112,15 @@ export function Groups() {
               { title: "Identities", text: (row) => String(Object.values(row.identities).flat().length), minor: true },
               { title: "Provider's groups", text: (row) => row.identity_provider_groups.join(", "), minor: true },
             ]}
+            actions={(row) =>
+              onServer("can_delete_groups") && (
+                <Menu name={`More actions for ${row.name}`}>
+                  <Delete noun="group" name={row.name} run={() => call("DELETE", urls.groups.one(row.name))}>
+                    Its members lose its permissions.
+                  </Delete>
+                </Menu>
+              )
+            }
           />
         )}
       </Load>
@@ -129,6 +144,7 @@ export function GroupDetail() {
   const add = (
     <DialogAction
       label="Add permission"
+      icon={Plus}
       submit="Add"
       kind="primary"
       title="Add a permission"
@@ -174,6 +190,7 @@ export function GroupDetail() {
                   mayEdit && (
                     <DialogAction
                       label="Remove"
+                      icon={Trash2}
                       name={`Remove ${describe(row)}`}
                       kind="danger"
                       title={`Remove ${describe(row)}?`}
@@ -212,7 +229,7 @@ export function ProviderGroups() {
             id={(row) => row.name}
             searchable
             empty={
-              <Empty title="No mappings yet">
+              <Empty title="No mappings yet" icon={Building2}>
                 A mapping puts everyone in a group of the provider into groups here. It needs{" "}
                 <code>oidc.groups.claim</code>.
               </Empty>
@@ -222,7 +239,7 @@ export function ProviderGroups() {
               { title: "Maps to", text: (row) => row.groups.join(", ") },
             ]}
             actions={(row) => (
-              <>
+              <Menu name={`More actions for ${row.name}`}>
                 {may("edit") && <Mapping existing={row} />}
                 {may("delete") && (
                   <Delete
@@ -231,7 +248,7 @@ export function ProviderGroups() {
                     run={async () => call("DELETE", urls.providerGroups.one(row.name))}
                   />
                 )}
-              </>
+              </Menu>
             )}
           />
         )}
@@ -249,7 +266,8 @@ function Mapping({ existing }: { existing?: ProviderGroup }) {
   return (
     <DialogAction
       label={existing ? "Edit" : "Map a group"}
-      name={existing && `Edit mapping ${existing.name}`}
+      icon={existing ? Pencil : Plus}
+      kind={existing ? undefined : "primary"}
       submit="Save"
       title={`Map ${existing?.name ?? "a group of the provider"}`}
       done="Saved the mapping"

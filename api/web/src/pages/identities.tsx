@@ -1,21 +1,56 @@
 /** The pages of identities: accounts, users of single sign-on, and client certificates. */
 
+import {
+  Ban,
+  Building2,
+  CircleHelp,
+  FileKey,
+  LockOpen,
+  RotateCcw,
+  UserRound,
+  UserRoundPlus,
+  Users,
+} from "lucide-react";
 import { Link, useNavigate } from "react-router-dom";
 import { call, path, query } from "../api/client";
 import { useApi } from "../api/live";
 import type { AuthIdentity, Explanation, NewInvitation } from "../api/types";
 import * as urls from "../api/urls";
 import { Editor } from "../components/Editor";
+import { Menu } from "../components/Menu";
 import { Table } from "../components/Table";
 import { Action, Delete, DialogAction, type Values } from "../components/actions";
 import { Badge, Copyable, Empty, Facts, Input, Load, Notice, Page, Section, TextArea } from "../components/basics";
 import { useNames, useScope } from "../context";
 import * as format from "../format";
+import "./accounts.css";
 import { GroupChoice, PermissionFields, permissionOf } from "./groups";
 import { GrantRole, Grants, RoleFields, TO_GRANT, nameOf, referenceOf, roleOf, takesGroups } from "./roles";
 
+const ICONS = { password: UserRound, oidc: Building2, tls: FileKey };
+const urlOf = ({ authentication_method: method, id }: AuthIdentity) => urls.identities.all + path`/${method}/${id}`;
+const typeOf = (identity: AuthIdentity) =>
+  identity.type.replace("OIDC client", "Single sign-on").replace("Account (pending)", "Account (invited)");
+
+function secondFactorOf(identity: AuthIdentity): string {
+  if (identity.type !== "Account") return "";
+  return identity.has_second_factor ? "On" : "Off";
+}
+
+function Name({ identity }: { identity: AuthIdentity }) {
+  const { link } = useScope();
+  const Icon = ICONS[identity.authentication_method as keyof typeof ICONS];
+  return (
+    <span className="with-icon">
+      <Icon />
+      <Link to={link(`/identities/${referenceOf(identity)}`)}>{nameOf(identity)}</Link>
+      {identity.blocked && <Badge>Blocked</Badge>}
+    </span>
+  );
+}
+
 export function Identities() {
-  const { link, onServer } = useScope();
+  const { onServer } = useScope();
   return (
     <Section
       title="Identities"
@@ -33,22 +68,35 @@ export function Identities() {
             rows={rows}
             id={referenceOf}
             searchable
-            empty={<Empty title="No identities yet">Invite a person, or set up single sign-on.</Empty>}
+            empty={
+              <Empty title="No identities yet" icon={Users}>
+                Invite a person, or set up single sign-on.
+              </Empty>
+            }
             columns={[
               {
                 title: "Name",
                 text: nameOf,
-                render: (row) => (
-                  <>
-                    <Link to={link(`/identities/${referenceOf(row)}`)}>{nameOf(row)}</Link>{" "}
-                    {row.blocked && <Badge>Blocked</Badge>}
-                  </>
-                ),
+                render: (row) => <Name identity={row} />,
               },
-              { title: "Type", text: (row) => row.type },
+              { title: "Type", text: typeOf },
+              { title: "Second factor", text: secondFactorOf, minor: true },
               { title: "Groups", text: (row) => row.groups.join(", "), minor: true },
-              { title: "Provider's groups", text: (row) => row.identity_provider_groups.join(", "), minor: true },
+              ...(rows.some((row) => row.identity_provider_groups.length)
+                ? [
+                    {
+                      title: "Provider's groups",
+                      text: (row: AuthIdentity) => row.identity_provider_groups.join(", "),
+                      minor: true,
+                    },
+                  ]
+                : []),
             ]}
+            actions={(row) => (
+              <Menu name={`More actions for ${nameOf(row)}`}>
+                <Actions identity={row} />
+              </Menu>
+            )}
           />
         )}
       </Load>
@@ -78,6 +126,7 @@ export function Invite({ role = "server/viewer" }: { role?: string }) {
   return (
     <DialogAction
       label="Invite a person"
+      icon={UserRoundPlus}
       submit="Invite"
       kind="primary"
       title="Invite a person"
@@ -107,7 +156,14 @@ function CreateIdentity() {
       <p>The certificate is trusted. Now grant it a role.</p>
     );
   return (
-    <DialogAction label="Create TLS identity" submit="Create" title="Create a TLS identity" run={create} result={show}>
+    <DialogAction
+      label="Create TLS identity"
+      icon={FileKey}
+      submit="Create"
+      title="Create a TLS identity"
+      run={create}
+      result={show}
+    >
       <Input label="Name" name="name" required help="It has no access until you grant it a role" />
       <TextArea
         label="Certificate"
@@ -129,20 +185,23 @@ export function IdentityDetail() {
       title={loaded.data ? nameOf(loaded.data) : id.slice(0, 12)}
       parent={["Identities", "/access/identities"]}
       badge={loaded.data?.blocked && <Badge>Blocked</Badge>}
-      actions={loaded.data && <Actions identity={loaded.data} url={url} />}
+      actions={
+        loaded.data && (
+          <Menu>
+            <Actions identity={loaded.data} />
+          </Menu>
+        )
+      }
     >
       <Load from={loaded}>
         {(identity) => (
           <>
             <Facts
               items={[
-                ["Type", identity.type],
+                ["Type", typeOf(identity)],
                 ["Name", identity.name],
                 ["ID", <code>{identity.id}</code>],
-                [
-                  "Second factor",
-                  identity.authentication_method === "password" && (identity.has_second_factor ? "Yes" : "No"),
-                ],
+                ["Second factor", secondFactorOf(identity)],
                 ["Issuer", identity.issuer],
                 ["Subject", identity.subject],
                 ["Provider's groups", identity.identity_provider_groups.join(", ")],
@@ -167,7 +226,8 @@ export function IdentityDetail() {
   );
 }
 
-function Actions({ identity, url }: { identity: AuthIdentity; url: string }) {
+function Actions({ identity }: { identity: AuthIdentity }) {
+  const url = urlOf(identity);
   const { link, onServer } = useScope();
   const navigate = useNavigate();
   const name = nameOf(identity);
@@ -180,9 +240,9 @@ function Actions({ identity, url }: { identity: AuthIdentity; url: string }) {
     navigate(link("/access/identities"));
   };
   const block = identity.blocked ? (
-    <Action label="Unblock" done={`Unblocked ${name}`} run={toggle} />
+    <Action label="Unblock" icon={LockOpen} done={`Unblocked ${name}`} run={toggle} />
   ) : (
-    <DialogAction label="Block" kind="danger" title={`Block ${name}?`} done={`Blocked ${name}`} run={toggle}>
+    <DialogAction label="Block" icon={Ban} kind="danger" title={`Block ${name}?`} done={`Blocked ${name}`} run={toggle}>
       <p>All access ends at once, whatever the groups are. Open terminals are closed.</p>
     </DialogAction>
   );
@@ -192,6 +252,7 @@ function Actions({ identity, url }: { identity: AuthIdentity; url: string }) {
       {isAccount && onServer(...TO_GRANT) && (
         <DialogAction
           label="Reset"
+          icon={RotateCcw}
           kind="danger"
           title={`Reset the account ${name}?`}
           run={reset}
@@ -230,6 +291,7 @@ function Explain({ identity }: { identity: AuthIdentity }) {
   return (
     <DialogAction
       label="Explain access"
+      icon={CircleHelp}
       submit="Explain"
       title={`May ${nameOf(identity)} do this?`}
       run={explain}

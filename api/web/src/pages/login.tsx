@@ -1,5 +1,6 @@
 /** The pages before a login: the password form, an invitation, and the question whether a link may replace a session. */
 
+import { Building2 } from "lucide-react";
 import { QRCodeSVG } from "qrcode.react";
 import { type FormEvent, type ReactNode, useEffect, useState } from "react";
 import { start } from "../api/client";
@@ -8,14 +9,22 @@ import { beginSingleSignOn, browserId, newTotpKey } from "../api/login";
 import { session } from "../api/session";
 import type { InvitationInfo, PasswordSession, Server } from "../api/types";
 import * as urls from "../api/urls";
+import { CODE } from "../components/Safeguards";
 import { useRequest } from "../components/actions";
 import { Check, Input, Notice } from "../components/basics";
+import "./accounts.css";
 
 function Card({ title, children }: { title: string; children: ReactNode }) {
+  useEffect(() => {
+    document.title = title;
+  }, [title]);
   return (
     <main className="login card stack">
-      <img src="/ui/icon.svg" alt="" />
-      <h1>{title}</h1>
+      <header>
+        <img src="/ui/icon.svg" alt="" />
+        <h1>{title}</h1>
+        <p className="muted">{location.host}</p>
+      </header>
       {children}
     </main>
   );
@@ -55,10 +64,20 @@ function enter({ secret }: PasswordSession): void {
   location.reload();
 }
 
-const CODE = { name: "code", inputMode: "numeric", autoComplete: "one-time-code" } as const;
+/** The fields `password` and `repeated`. */
+export function NewPassword({ label, minLength = 12 }: { label: string; minLength?: number }) {
+  const field = { type: "password", autoComplete: "new-password", required: true };
+  const help = `At least ${minLength} characters. Several unrelated words make a good password`;
+  return (
+    <>
+      <Input label={label} name="password" help={help} {...field} />
+      <Input label="Repeat the password" name="repeated" {...field} />
+    </>
+  );
+}
 
-/** The fields that set up a second factor. */
-function NewSecondFactor({ name }: { name: string }) {
+/** The fields that set up a second factor: `totp_key`, and the code from the app under the name `field`. */
+export function NewSecondFactor({ name, field = "code" }: { name: string; field?: string }) {
   const [key] = useState(newTotpKey);
   const label = encodeURIComponent(`${name} on ${location.hostname.replaceAll(":", "-")}`);
   return (
@@ -67,11 +86,12 @@ function NewSecondFactor({ name }: { name: string }) {
       <QRCodeSVG
         value={`otpauth://totp/lxd-node:${label}?secret=${key}&issuer=lxd-node`}
         title="QR code of the key"
+        className="qr-code"
         size={176}
         marginSize={4}
       />
       <Input label="Key" name="totp_key" value={key} readOnly />
-      <Input label="Code from the app" required {...CODE} />
+      <Input label="Code from the app" required {...CODE} name={field} />
     </>
   );
 }
@@ -87,10 +107,14 @@ export function LogIn({ server, firstError }: { server: Server; firstError: stri
   return (
     <Card title="Log in to lxd-node">
       {error && <Notice kind="bad">{error}</Notice>}
-      {!error && session.get() && <Notice kind="info">Your login has expired or was revoked.</Notice>}
+      {!error && session.get() && (
+        <Notice kind="info">
+          Your login has expired or was revoked. A login also ends when nobody uses it for a while.
+        </Notice>
+      )}
       {server.auth_methods.includes("oidc") && (
         <button onClick={() => beginSingleSignOn().catch((cause) => setError(messageOf(cause)))}>
-          Log in with single sign-on
+          <Building2 /> Log in with single sign-on
         </button>
       )}
       <Form submit="Log in" run={logIn}>
@@ -102,12 +126,12 @@ export function LogIn({ server, firstError }: { server: Server; firstError: stri
             <NewSecondFactor name={enrolling} />
           </>
         ) : (
-          <Input label="Code" help="From your authenticator app, if you have set one up" {...CODE} />
+          <Input label="Code" help="If you have a second factor: from your app, or a recovery code" {...CODE} />
         )}
       </Form>
-      <p className="muted">
+      <footer className="muted">
         No account? Ask an administrator for an invitation, or run <code>lxd-node ui</code> on any member.
-      </p>
+      </footer>
     </Card>
   );
 }
@@ -131,7 +155,6 @@ export function Invitation({ server, token }: { server: Server; token: string })
     const body = { token, password, totp_key, code, browser: browserId() };
     enter(await start<PasswordSession>("POST", urls.invitations.accept, body));
   };
-  const password = { type: "password", autoComplete: "new-password", required: true };
   return (
     <Card title="Set up your account">
       {error && (
@@ -144,13 +167,7 @@ export function Invitation({ server, token }: { server: Server; token: string })
         <Form submit="Save and log in" run={accept}>
           <CurrentUser server={server} />
           <Input label="Name" value={info.name} autoComplete="username" readOnly />
-          <Input
-            label="Password"
-            name="password"
-            help={`At least ${info.min_password_length} characters`}
-            {...password}
-          />
-          <Input label="Repeat the password" name="repeated" {...password} />
+          <NewPassword label="Password" minLength={info.min_password_length} />
           {!info.needs_second_factor && (
             <Check label="Also ask for a code from an app" onChange={(event) => setWantsCode(event.target.checked)} />
           )}

@@ -1,11 +1,13 @@
 /** The common roles: who has them, and the form that grants one. */
 
+import { ShieldCheck, ShieldMinus, ShieldPlus } from "lucide-react";
 import { useState } from "react";
 import { Link } from "react-router-dom";
 import { call, path, query } from "../api/client";
 import { useApi } from "../api/live";
 import type { AuthIdentity, Grant, Named, Role } from "../api/types";
 import * as urls from "../api/urls";
+import { Menu } from "../components/Menu";
 import { Table } from "../components/Table";
 import { DialogAction, type Values, notify } from "../components/actions";
 import { Empty, Input, Load, Select } from "../components/basics";
@@ -68,6 +70,7 @@ export function GrantRole({ identity }: { identity?: AuthIdentity }) {
   return (
     <DialogAction
       label="Grant a role"
+      icon={ShieldPlus}
       submit="Grant"
       kind="primary"
       title="Grant a role"
@@ -141,7 +144,7 @@ export function Grants({ identity }: { identity?: AuthIdentity }) {
   const revoke = ({ name, description, group: _group, ...grant }: Grant) => (
     <DialogAction
       label="Revoke"
-      name={`Revoke ${description} from ${name}`}
+      icon={ShieldMinus}
       kind="danger"
       title={`Revoke ${description} from ${name}?`}
       done="Revoked the role"
@@ -158,7 +161,11 @@ export function Grants({ identity }: { identity?: AuthIdentity }) {
           rows={rows.filter(isShown)}
           id={(row) => JSON.stringify(row)}
           searchable={!identity}
-          empty={<Empty title="No role has been granted">{!identity && "A new user has no access until then."}</Empty>}
+          empty={
+            <Empty title="No role has been granted" icon={ShieldCheck}>
+              {!identity && "A new user has no access until then."}
+            </Empty>
+          }
           columns={[
             {
               title: "Who",
@@ -166,13 +173,15 @@ export function Grants({ identity }: { identity?: AuthIdentity }) {
               render: (row) =>
                 row.identity ? <Link to={link(`/identities/${row.identity}`)}>{row.name}</Link> : holder(row),
             },
-            { title: "Role", text: (row) => row.description },
+            { title: "Role", text: (row) => row.description[0].toUpperCase() + row.description.slice(1) },
           ]}
           actions={(row) =>
             row.group ? (
               <Link to={link(path`/groups/${row.group}`)}>Through group {row.group}</Link>
             ) : (
-              onServer(...TO_GRANT) && revoke(row)
+              onServer(...TO_GRANT) && (
+                <Menu name={`More actions for ${row.name} as ${row.description}`}>{revoke(row)}</Menu>
+              )
             )
           }
         />
