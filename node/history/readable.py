@@ -58,13 +58,12 @@ def _summary(view: View, entry: Entry, changes: list[RecordChange]) -> str:
     subject = next(filter(None, (_subject(view, change) for change in changes)), "")
     if entry.revertible:
         return f"Updated {subject}"
-    if entry.request == "login" and entry.events:
-        is_first = entry.events[0]["action"] == "identity-created"
-        return "Logged in for the first time" if is_first else "Logged in"
+    actions = [event["action"] for event in entry.events]
+    if entry.request == "login" and "login-created" in actions:
+        return "Logged in"
     if entry.request.startswith("POST /1.0/auth/invitations"):
         account = next((_subject(view, change) for change in changes if change.key.startswith(CREDENTIALS.name)), None)
         return f"Created an invitation for {(account or '').removeprefix('credentials of ')}"
-    actions = [event["action"] for event in entry.events]
     if actions in (["network-updated"], ["storage-pool-updated"]):  # The change itself is an earlier entry.
         return f"Finished updating {subject}"
     if actions:
