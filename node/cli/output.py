@@ -136,6 +136,18 @@ def format_time(time: str | float | None) -> str:
     return "never" if parsed.year == datetime.max.year else parsed.astimezone(UTC).strftime(TIME_FORMAT)
 
 
+def with_local_times(message: str) -> str:
+    """Return a message of the daemon with its times, which are in `TIME_FORMAT`, in the terminal's time zone."""
+
+    def convert(match: re.Match[str]) -> str:
+        try:
+            return f"{datetime.fromisoformat(match[1] + 'Z').astimezone():%F %T %Z}"
+        except (ValueError, OverflowError):  # A message may quote an instance's output.
+            return match[0]
+
+    return re.sub(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d) UTC", convert, message)
+
+
 def ask(server: object, question: str) -> str:
     """Ask for an optional text on the terminal, naming the server as `confirm` does."""
     prompt = escape_unprintable(f"On {server}: {question}")

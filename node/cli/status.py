@@ -8,7 +8,7 @@ import click
 from lxdnode.node.cli import remotes
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import endpoint_cells, escape_unprintable, show
+from lxdnode.node.cli.output import endpoint_cells, escape_unprintable, show, with_local_times
 
 _EXIT_RISK, _EXIT_DOWN = 3, 4
 _HEADINGS = {"down": ("DOWN", "red"), "risk": ("AT RISK", "yellow"), "notice": ("FOR INFORMATION", "cyan")}
@@ -30,7 +30,7 @@ def status(directory: str | None, style: str) -> int:
     This needs no quorum, and does not wait for a member that does not respond.
 
     The exit code is 4 if a service is down, 3 if something is at risk or was not checked, 0 if all is well, and 1 if
-    the daemon does not respond.
+    the daemon does not respond. A problem that was acknowledged with "lxc warning ack" is listed, but does not count.
     """
     client = Client(state_directory(directory), _RESPONSE_TIMEOUT)
     try:
@@ -43,26 +43,34 @@ def status(directory: str | None, style: str) -> int:
         click.echo(json.dumps(report, indent=2))
     else:
         _print(report)
-    impacts = {finding["impact"] for finding in report["findings"]}
+    impacts = {finding["impact"] for finding in report["findings"] if not finding["is_acknowledged"]}
     if "down" in impacts:
         return _EXIT_DOWN
     return _EXIT_RISK if "risk" in impacts or report["unchecked"] else 0
 
 
 def _print(report: dict[str, Any]) -> None:
-    for impact, (heading, color) in _HEADINGS.items():
-        findings = [finding for finding in report["findings"] if finding["impact"] == impact]
-        if findings:
+    findings = report["findings"]
+    # An incident is listed where its worst finding would be. The findings are sorted, the worst first.
+    pending = [finding for finding in findings if not finding["is_acknowledged"]]
+    sections = [(*_HEADINGS[impact], [item for item in pending if item["impact"] == impact]) for impact in _HEADINGS]
+    sections.append(("ACKNOWLEDGED", "reset", [finding for finding in findings if finding["is_acknowledged"]]))
+    told = set[int]()
+    for heading, color, own in sections:
+        listed = [finding for finding in own if finding["incident"] not in told]
+        if listed:
             click.secho(heading, fg=color, bold=True)
-        for finding in findings:
-            where = f"On {', '.join(finding['members'])}: " if finding["members"] else ""
-            click.echo(f"  {escape_unprintable(where + finding['message'])}")
-            click.echo(f"    Fix: {escape_unprintable(finding['remedy'])}\n")
+        for finding in listed:
+            if (index := finding["incident"]) is None:
+                _print_finding(finding, "  ")
+            elif index not in told:
+                told.add(index)
+                _print_incident(report["incidents"][index], [item for item in findings if item["incident"] == index])
     if report["unchecked"]:
         click.secho("NOT CHECKED", fg="yellow", bold=True)
         for reason in report["unchecked"].values():
             click.echo(f"  {escape_unprintable(reason)}\n")
-    elif all(finding["impact"] == "notice" for finding in report["findings"]):
+    elif all(finding["impact"] == "notice" for finding in findings):
         click.secho("Nothing is down, and the checks found no risk.\n", fg="green", bold=True)
     _print_services(report.get("services") or [])
     for name, protection in report["protection"].items():
@@ -71,6 +79,27 @@ def _print(report: dict[str, Any]) -> None:
     hint = remotes.switch_hint(click.get_current_context(), ": ".join(advice))
     if hint:
         click.echo(f"\n{hint}")
+
+
+def _print_incident(incident: dict[str, Any], findings: list[dict[str, Any]]) -> None:
+    click.secho(f"  {_readable(incident['story'])}.", bold=True)
+    for finding in findings:
+        if finding["message"] == incident["story"]:
+            click.echo(f"    Fix: {_readable(finding['remedy'])}")
+    click.echo()
+    for finding in findings:
+        if finding["message"] != incident["story"] and finding["code"] != "failed_over":  # The story has those.
+            _print_finding(finding, "    ")
+
+
+def _print_finding(finding: dict[str, Any], indent: str) -> None:
+    where = f"On {', '.join(finding['members'])}: " if finding["members"] else ""
+    click.echo(indent + _readable(where + finding["message"]))
+    click.echo(f"{indent}  Fix: {_readable(finding['remedy'])}\n")
+
+
+def _readable(text: str) -> str:
+    return escape_unprintable(with_local_times(text))
 
 
 def _print_services(services: list[dict[str, Any]]) -> None:

@@ -4,7 +4,7 @@ from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding, Skip
 from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.networks.external import backend_health, db
-from lxdnode.node.networks.external.status import Candidates, Problem
+from lxdnode.node.networks.external.status import Candidates, Problem, location_of
 from lxdnode.node.records.external_addresses import services
 from lxdnode.node.records.notifications import Severity
 from lxdnode.node.records.offsite_backups import is_paused
@@ -44,6 +44,7 @@ async def check_external_addresses(context: Context) -> list[Finding]:
         network = service.network.name
         if state.problem and state.problem is daemon.address_problems.current.get(service.address):
             type, severity, _general = _FINDINGS[state.problem]
+            holder = location_of(context.view, service.address)
             finding = Finding(
                 type,
                 severity,
@@ -53,6 +54,7 @@ async def check_external_addresses(context: Context) -> list[Finding]:
                 db.url_of(service),
                 cluster_wide=True,
                 is_outage=state.problem is Problem.DOWN,
+                cause=min(_silent_backends(service.address, candidates), default=holder),
             )
             findings.append(finding)
         if vacant := backend_health.vacancy(context.view, service):
@@ -75,8 +77,15 @@ async def check_external_addresses(context: Context) -> list[Finding]:
 def remedy_for(problem: Problem, address: str, candidates: Candidates) -> str:
     """Return the remedy for a problem of an address. No move helps against the failure of its backends' members."""
     backends = candidates.paths(address).backends
-    silent = sorted(name for member, name in backends.items() if member not in candidates.reachable)
+    silent = _silent_backends(address, candidates)
     is_outage = problem is Problem.DOWN and len(silent) == len(backends)
     if silent and (is_outage or problem is Problem.LOST_BACKENDS):
         return f'Bring back {", ".join(silent)}. "lxd-node failover list" shows which backends fail over by themselves'
     return _FINDINGS[problem][2].format(address=address)
+
+
+def _silent_backends(address: str, candidates: Candidates) -> list[str]:
+    """Return the names of the members that have backends of an address, and do not respond."""
+    return sorted(
+        name for member, name in candidates.paths(address).backends.items() if member not in candidates.reachable
+    )

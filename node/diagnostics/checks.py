@@ -91,6 +91,8 @@ CHECKS: dict[str, Check] = {
     "virtual-machines": _in_thread(vm_checks.check_virtual_machines),
 }
 """All checks by name. Each has a section in doc/troubleshooting.md."""
+FROM_MEMORY = frozenset({"members", "failover", "instances", "external-addresses"})
+"""The checks that say what is down. They wait for nothing, so an earlier result is never good enough."""
 _FOR_CONTAINERS = frozenset({"lxcfs", "subordinate-ids", "programs", "kernel-features", "kernel-limits"})
 
 

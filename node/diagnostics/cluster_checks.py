@@ -2,22 +2,24 @@
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime, timedelta
 
 import trio
 
 from lxdnode.node.cluster_admin.health import skewed_clocks
+from lxdnode.node.diagnostics import incidents
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
+from lxdnode.node.diagnostics.incidents import Incident
 from lxdnode.node.failover import status as failover_status
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.members import db as member_db
 from lxdnode.node.members.address_overrides import moved_settings
-from lxdnode.node.members.members import BLOCKED, OFFLINE, Members, daemon_version, member_status
+from lxdnode.node.members.members import BLOCKED, daemon_version, member_status
 from lxdnode.node.records import stacks
 from lxdnode.node.records.certificates import TABLES
-from lxdnode.node.records.instances import INSTANCES, STOPPED, Expanded, expand
-from lxdnode.node.records.members import settings_of
+from lxdnode.node.records.instances import INSTANCES, Expanded, expand
 from lxdnode.node.records.notifications import NO_QUORUM_REMEDY, Severity
 from lxdnode.node.records.projects import qualify
 from lxdnode.node.records.schema_version import required_release
@@ -29,6 +31,8 @@ from lxdnode.node.tls import keypair
 
 _MEMBERS_URL = "/1.0/cluster/members"
 _MAX_NAMED = 30
+_FAILOVER_PATIENCE = timedelta(seconds=90)
+"""How long the notification of a failure waits for the failover, so that one message can tell of both."""
 
 
 async def check_members(context: Context) -> list[Finding]:
@@ -43,40 +47,70 @@ async def check_members(context: Context) -> list[Finding]:
         remedy = f"Install {required_release(view, level)} on {name}"
         url = f"{_MEMBERS_URL}/{name}"
         findings.append(Finding(FindingType.MEMBER_OUTDATED, "high", message, remedy, name, url, cluster_wide=True))
+    current = await incidents.current(node, view, context.member)
     if missing := [member_db.name_of(view, number) for number in node.log.status().missing]:
         message = f"The cluster cannot commit changes without these voters: {', '.join(missing)}"
         protected = [instance for instance in failover_status.requested(view) if failover_policy.should_run(instance)]
         is_fenced = bool(protected and failover_policy.threshold(view))
         if is_fenced:
             message += f". After {HEALING_THRESHOLD}, that stops the protected instances: {_names(protected)}"
-        findings.append(Finding(FindingType.NO_QUORUM, "high", message, NO_QUORUM_REMEDY, is_outage=is_fenced))
-    ages, reports = node.log.liveness(), node.log.reports()
+        findings.append(
+            Finding(FindingType.NO_QUORUM, "high", message, NO_QUORUM_REMEDY, is_outage=is_fenced, cause=missing[0])
+        )
+    findings += offline_members(node, view, current)
+    ages = node.log.liveness()
+    reports = node.log.reports()
     threshold = node.settings.number("cluster.offline_threshold")
     for member in member_db.members(view):
-        name, status = member.name, member_status(view, member, daemon_version(member, reports), ages, threshold)
-        url = f"{_MEMBERS_URL}/{name}"
-        instances = ""
-        if status.status == OFFLINE and member.number != context.member:
-            instances = await instances_at_stake(view, member.number, node.members)
-            type = FindingType.MEMBER_OFFLINE
-            remedy = (
-                f"Start lxd-node on {name}, and check that {node.address_overrides.address_of(member)} is reachable"
-            )
-            if node.address_overrides.is_overridden(member):
-                remedy += f'. Run "lxd-node cluster set-addresses" on {name} too'
-            if not missing:  # A removal needs a quorum.
-                remedy += f". If it is lost for good, run: lxd-node cluster remove {name} --force"
-        elif status.status == BLOCKED:
-            type = FindingType.MEMBER_OUTDATED
+        status = member_status(view, member, daemon_version(member, reports), ages, threshold)
+        if status.status == BLOCKED:
+            name = member.name
+            message = f"Member {name} is blocked: {status.message}"
             remedy = f"Upgrade lxd-node on {name} and restart it"
-        else:
-            continue
-        message = f"Member {name} is {status.status.lower()}: {status.message}" + (instances and f". {instances}")
-        severity: Severity = "high" if instances else "moderate"
-        findings.append(
-            Finding(type, severity, message, remedy, name, url, cluster_wide=True, is_outage=bool(instances))
-        )
+            url = f"{_MEMBERS_URL}/{name}"
+            findings.append(
+                Finding(FindingType.MEMBER_OUTDATED, "moderate", message, remedy, name, url, cluster_wide=True)
+            )
     return findings
+
+
+def offline_members(node: Node, view: View, current: Sequence[Incident]) -> list[Finding]:
+    """Return a finding for each member that is away. Its message is the story, which is notified that way."""
+    away = (incident for incident in current if incident.phase != "returned")
+    return [_offline(node, view, name, incident) for incident in away for name in incident.members]
+
+
+def _offline(node: Node, view: View, name: str, incident: Incident) -> Finding:
+    member = member_db.get_by_name(view, name)
+    message = incident.story
+    remedy = f"Start {name} and its lxd-node, and check that {node.address_overrides.address_of(member)} is reachable"
+    if node.address_overrides.is_overridden(member):
+        remedy += f'. Run "lxd-node cluster set-addresses" on {name} too'
+    services = [service for service in incident.services if incident.phase != "no_quorum" or service.location == name]
+    if incident.phase != "shut_down" and any(service.outcome == "down" for service in services):
+        remedy += ". If only its daemon or its network has failed, its instances without failover are still running"
+    if incident.phase == "no_quorum":  # A removal needs a quorum.
+        message = f"Member {name} does not respond"
+    else:
+        remedy += f". Only if {name} is lost for good, run: lxd-node cluster remove {name} --force"
+    is_outage = incident.is_outage and bool(services)
+    severity: Severity = "high" if services else "moderate"
+    if incident.phase == "shut_down" and not is_outage:
+        severity = "moderate" if any(service.outcome == "unprotected" for service in services) else "low"
+    steps = [incident.started_at, *(service.failed_over_at for service in services if service.failed_over_at)]
+    return Finding(
+        FindingType.MEMBER_OFFLINE,
+        severity,
+        message,
+        remedy,
+        name,
+        f"{_MEMBERS_URL}/{name}",
+        cluster_wide=True,
+        is_outage=is_outage,
+        cause=name,
+        progress=" ".join(qualify(service.project, service.name) for service in services if service.failed_over_at),
+        is_provisional=incident.phase == "failing_over" and datetime.now(UTC) - max(steps) < _FAILOVER_PATIENCE,
+    )
 
 
 def _check_addresses(node: Node, view: View) -> Iterator[Finding]:
@@ -103,27 +137,10 @@ def _check_addresses(node: Node, view: View) -> Iterator[Finding]:
             yield Finding(FindingType.MEMBER_ADDRESS, "moderate", message, remedy, name, url)
 
 
-async def instances_at_stake(view: View, member: int, members: Members) -> str:
-    """Return sentences that name the instances that should run on a silent member, and those that will fail over.
-
-    The result is "" if no instance should run there.
-    """
+async def instances_on(view: View, member: int) -> str:
+    """List the instances that should run on a member, for a message."""
     own = [expand(view, id) async for id, instance in Sliced(view.all(INSTANCES)) if instance.member == member]
-    wanted = [one for one in own if one.record.phase != "pending" and failover_policy.should_run(one)]
-    if settings_of(view, member).evacuated:  # What an evacuation has stopped is down on purpose.
-        wanted = [one for one in wanted if one.status.state != STOPPED]
-    if not wanted:
-        return ""
-    is_certain = all(one.status.state == STOPPED for one in wanted)
-    doubt = "" if is_certain else ", unless only its daemon or its link has failed"
-    protected = [
-        one
-        async for one in Sliced(wanted)
-        if failover_policy.is_protected(view, one.id)
-        and failover_status.status_of(view, one, members).status != "Unprotected"
-    ]
-    outlook = f". These fail over by themselves: {_names(protected)}" if protected else ""
-    return f"These instances are down with it{doubt}: {_names(wanted)}{outlook}"
+    return _names([instance for instance in own if failover_policy.should_run(instance)])
 
 
 def _names(instances: Sequence[Expanded]) -> str:

@@ -1,20 +1,21 @@
 """Diagnostic checks of failover: the lease, the replicas, and work that keeps failing."""
 
+import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from datetime import UTC, datetime, timedelta
 
 from lxdnode.drivers.config import format_size
-from lxdnode.node.diagnostics import stack_findings
+from lxdnode.node.diagnostics import incidents, stack_findings
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding, Skip
 from lxdnode.node.failover import copies, freshness, full_pools, replica_db, status
 from lxdnode.node.failover.leftovers import Located
 from lxdnode.node.failover.manager import Failover
 from lxdnode.node.instances import failover_policy, groups
+from lxdnode.node.machinery.timeutil import in_message
 from lxdnode.node.members import db as member_db
 from lxdnode.node.projects.keys import REPLICA_SIZE_RATIO
-from lxdnode.node.records.failover import FAILING_OVER, LEASES, suffix_of
+from lxdnode.node.records.failover import FAILING_OVER, FAILOVERS, LEASES, suffix_of
 from lxdnode.node.records.instance_keys import FAILOVER_STANDBY, LEFT_FULL_POOL
 from lxdnode.node.records.instances import INSTANCES, Expanded, Instance, expand
 from lxdnode.node.records.lifecycle_events import url
@@ -22,7 +23,6 @@ from lxdnode.node.records.projects import project_flag, qualify
 from lxdnode.node.storage import pool_contents
 
 _REMEDY = 'Fix that cause. "lxd-node failover list" shows the state of all protected instances'
-_RECENT = timedelta(days=1)
 
 
 async def check_failover(context: Context) -> list[Finding]:
@@ -81,6 +81,7 @@ def _instances(context: Context, failover: Failover) -> Iterator[tuple[Instance,
             url("instances", instance.name, project=instance.project),
             cluster_wide=id not in own and not errors,
             is_outage=id in stranded and failover_policy.should_run(instance),
+            cause=current.standby if instance.record.member == context.member else current.location,
         )
         yield instance.record, finding
 
@@ -198,6 +199,7 @@ def _diverged_data(context: Context) -> Iterator[Finding]:
             qualify(copy.project, copy.name),
             url("diverged-data", copy.name, project=copy.project),
             cluster_wide=True,
+            cause=copy.location,
         )
 
 
@@ -231,21 +233,23 @@ def unrecorded_diverged_data(orphans: Iterable[Located]) -> list[Finding]:
 def _recent_failovers(context: Context) -> Iterator[tuple[Instance, Finding]]:
     for instance in status.requested(context.view, context.member):
         last = status.status_of(context.view, instance, context.require_daemon().node.members).last_failover
-        if last is None or datetime.now(UTC) - last.at > _RECENT:
+        past = context.view.get(FAILOVERS, instance.id)
+        if last is None or past is None or time.time() - past.at > incidents.RECENT:
             continue
         loss = "No data was lost"
         remedy = "This warning ends after a day"
         if last.lost_since:
-            loss = f"Any writes after {last.lost_since:%F %T} UTC are missing"
+            loss = f"Any writes after {in_message(last.lost_since)} are missing"
             remedy = f"{copies.command('diverged list', instance.project)} shows where they are, if there were some"
         finding = Finding(
             FindingType.FAILED_OVER,
             "moderate" if last.lost_since else "low",
-            f'Instance "{instance.qualified_name}" failed over from {last.source} at {last.at:%F %T} UTC, because '
+            f'Instance "{instance.qualified_name}" failed over from {last.source} at {in_message(last.at)}, because '
             f"{last.reason}. {loss}",
             remedy,
             f"{instance.qualified_name}: {last.count}",
             url("instances", instance.name, project=instance.project),
             is_event=True,
+            cause=last.source if past.failed_at else "",
         )
         yield instance.record, finding

@@ -28,7 +28,7 @@ class FindingType(StrEnum):
 
     # The cluster
     NO_QUORUM = notifications.NO_QUORUM
-    MEMBER_OFFLINE = "Offline cluster member"
+    MEMBER_OFFLINE = notifications.MEMBER_OFFLINE
     MEMBER_OUTDATED = "Outdated cluster member"
     MEMBER_EXCLUDED = "Excluded from the cluster"
     MEMBER_ADDRESS = "Member address has changed"

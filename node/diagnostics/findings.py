@@ -15,7 +15,7 @@ from lxdnode.node.networks.external.problems import LastingProblems
 from lxdnode.node.networks.overlays import Overlays
 from lxdnode.node.notifications.notifier import Notifier
 from lxdnode.node.offsite_backups.coverage import Coverages
-from lxdnode.node.records.notifications import Severity
+from lxdnode.node.records.notifications import SEVERITIES, Severity
 from lxdnode.node.state import Node
 from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import View
@@ -39,6 +39,11 @@ class Finding(msgspec.Struct, frozen=True):
             not. Its `subject` must be unique in the cluster.
         code: The stable name of its type, such as `instance_down`. By default, it is looked up in `FindingType`. It
             is a plain string, so that the findings of a member with a newer version can be decoded.
+        cause: The member whose failure would explain it, or "". While that member has an incident, the finding is a
+            detail of the incident.
+        progress: Words for what has happened since the problem began, such as the services that have failed over. A
+            new word is notified, and ends an acknowledgement.
+        is_provisional: The outcome will be known in a moment, so the notification waits for that.
     """
 
     type: str
@@ -52,6 +57,9 @@ class Finding(msgspec.Struct, frozen=True):
     is_event: bool = False
     is_outage: bool = False
     code: str = ""
+    cause: str = ""
+    progress: str = ""
+    is_provisional: bool = False
 
     def __post_init__(self) -> None:
         if not self.code:
@@ -63,6 +71,23 @@ class Finding(msgspec.Struct, frozen=True):
             return "down"
         return "notice" if self.is_event or self.severity == "low" else "risk"
 
+    def is_worse_than(self, earlier: "Finding") -> bool:
+        """Return whether somebody who has acknowledged an earlier form of this problem needs to look again."""
+        return (
+            SEVERITIES.index(self.severity) > SEVERITIES.index(earlier.severity)
+            or self.is_outage > earlier.is_outage
+            or not set(self.progress.split()) <= set(earlier.progress.split())
+        )
+
+
+class Recorded(msgspec.Struct):
+    """The warning that a member keeps for the finding with a `type` and `subject`."""
+
+    type: str
+    subject: str
+    uuid: str
+    is_acknowledged: bool
+
 
 class Report(msgspec.Struct):
     """The result of all checks on one member.
@@ -70,12 +95,14 @@ class Report(msgspec.Struct):
     Attributes:
         skipped: The reason for each check that gave no result.
         pending: The checks that have not finished once since the daemon started.
+        warnings: The member's warnings that are not resolved. Only the leader has those of cluster-wide findings.
     """
 
     findings: list[Finding] = []
     passed: list[str] = []
     skipped: dict[str, str] = {}
     pending: list[str] = []
+    warnings: list[Recorded] = []
 
 
 class Skip(Exception):

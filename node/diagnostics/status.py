@@ -4,16 +4,19 @@
 instead of waiting for it.
 """
 
-from collections import Counter
-from collections.abc import Mapping
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Literal
 
 import msgspec
 import trio
 
-from lxdnode.node.diagnostics.cluster_checks import instances_at_stake
-from lxdnode.node.diagnostics.findings import IMPACTS, Finding, Impact, Report, RunningDaemon
+from lxdnode.node.diagnostics import incidents
+from lxdnode.node.diagnostics.cluster_checks import instances_on, offline_members
+from lxdnode.node.diagnostics.finding_types import FindingType
+from lxdnode.node.diagnostics.findings import IMPACTS, Finding, Impact, Recorded, Report, RunningDaemon
+from lxdnode.node.diagnostics.incidents import Incident
 from lxdnode.node.diagnostics.warnings import Warnings
 from lxdnode.node.errors import NodeError
 from lxdnode.node.failover import status as failover_status
@@ -30,8 +33,12 @@ from lxdnode.node.store.tables import View
 REPORT_PATH = "/internal/doctor?quick=true"
 CHECK_PATIENCE = 0.7
 """Seconds that a member waits for its checks before it answers with the earlier results of the slow ones."""
+_TRACES = (FindingType.FAILED_OVER, FindingType.DIVERGED_DATA)
+"""The findings that still belong to an incident when its member is back."""
 _MEMBER_PATIENCE = 1.2
 """Seconds to wait for the members. With the start of the command, that is less than two."""
+_OWN_PATIENCE = 5.0
+"""Seconds to wait for the checks of this member, which take that long only if it is overloaded."""
 
 
 class ClusterFinding(Finding, frozen=True):
@@ -40,10 +47,16 @@ class ClusterFinding(Finding, frozen=True):
     Attributes:
         impact: `down` if a service is down, `risk` if something needs attention, or else `notice`.
         members: The members that have the problem. It is empty if it concerns the cluster.
+        warnings: The UUIDs of its warnings, through which it can be acknowledged.
+        is_acknowledged: All of those are acknowledged, and the problem has not become worse since.
+        incident: The index of the incident of which it is a detail, or null.
     """
 
     impact: Impact = "notice"
     members: list[str] = []
+    warnings: list[str] = []
+    is_acknowledged: bool = False
+    incident: int | None = None
 
 
 class Protection(msgspec.Struct):
@@ -74,12 +87,15 @@ class ClusterStatus(msgspec.Struct):
 
     Attributes:
         findings: The worst first. One that several members report is listed once.
-        unchecked: For each member that could not be checked completely, a sentence that says so.
+        incidents: What the failures of members have done to the services. Each has at least one of the findings.
+        unchecked: For each member that is not known to be away, but could not be checked completely, a sentence that
+            says so.
         protection: The state of `Quorum`, `Failover` and `Backups`.
         services: The instances that have endpoints, with those of a stack together. It is null if that takes too long.
     """
 
     findings: list[ClusterFinding]
+    incidents: list[Incident]
     unchecked: dict[str, str]
     protection: dict[str, Protection]
     services: list[ReachedInstance] | None = None
@@ -96,7 +112,8 @@ async def cluster_status(warnings: Warnings) -> ClusterStatus:
 
     async def ask(member: int) -> None:
         if member == node.member:
-            reports[member] = await warnings.check(CHECK_PATIENCE)
+            with trio.CancelScope(shield=True, deadline=trio.current_time() + _OWN_PATIENCE):
+                reports[member] = await warnings.check(CHECK_PATIENCE)
             return
         with suppress(NodeError):
             response = await node.peers.query(member, REPORT_PATH)
@@ -116,13 +133,22 @@ async def cluster_status(warnings: Warnings) -> ClusterStatus:
             nursery.start_soon(count)
             for member in {node.member, *asked}:
                 nursery.start_soon(ask, member)
-    findings = merge({members.get(member, ""): report for member, report in reports.items()})
-    offline = {finding.subject for finding in findings if finding.check == "members"}
+    # Who is away is decided here and now, so that no report that was under way can contradict the story.
+    view = node.store.view()
+    current = await incidents.current(node, view, node.member)
+    for report in reports.values():
+        report.findings = [finding for finding in report.findings if finding.type != FindingType.MEMBER_OFFLINE]
+    offline = [msgspec.structs.replace(finding, check="members") for finding in offline_members(node, view, current)]
+    named = {members.get(member, ""): report for member, report in reports.items()}
+    findings, current = group(merge(named, offline), current)
     unchecked = {}
     for member, name in members.items():
         if member not in reports:
-            instances = "" if name in offline else await instances_at_stake(view, member, node.members)
-            unchecked[name] = f"{name} does not respond, and was not checked" + (instances and f". {instances}")
+            if all(finding.subject != name for finding in offline):
+                instances = await instances_on(view, member)
+                unchecked[name] = f"{name} does not respond, and was not checked" + (
+                    instances and f". The state of these instances is unknown: {instances}"
+                )
         elif pending := ", ".join(reports[member].pending):
             unchecked[name] = f'These checks have no result yet: {pending}. Run "lxd-node doctor --target {name}"'
     silent = {name for member, name in members.items() if member not in reports}
@@ -130,20 +156,58 @@ async def cluster_status(warnings: Warnings) -> ClusterStatus:
         service.member_responds = service.location not in silent
     if not member_db.is_clustered(view):
         findings = [msgspec.structs.replace(finding, members=[]) for finding in findings]
-    return ClusterStatus(findings, unchecked, protection, services)
+    return ClusterStatus(findings, current, unchecked, protection, services)
 
 
-def merge(reports: Mapping[str, Report]) -> list[ClusterFinding]:
-    """Return the findings of the members' reports, which are given by name, without repetitions and the worst first."""
-    merged: dict[tuple[str, str], ClusterFinding] = {}
-    for member, report in sorted(reports.items()):
-        for finding in report.findings:
-            key = (finding.type, finding.subject if finding.cluster_wide else finding.message)
-            fields = msgspec.structs.asdict(finding)
-            known = merged.setdefault(key, ClusterFinding(**fields, impact=finding.get_impact(), members=[]))
-            if not finding.cluster_wide:
-                known.members.append(member)
-    return sorted(merged.values(), key=lambda one: (IMPACTS.index(one.impact), -SEVERITIES.index(one.severity)))
+def merge(reports: Mapping[str, Report], shared: Sequence[Finding] = ()) -> list[ClusterFinding]:
+    """Return the findings of the members' reports, without repetitions and the worst first.
+
+    Args:
+        reports: By the name of the member.
+        shared: Further cluster-wide findings.
+    """
+    found = [("", finding) for finding in shared]
+    found += [(member, finding) for member, report in sorted(reports.items()) for finding in report.findings]
+    recorded = defaultdict[tuple[str, str], dict[str, Recorded]](dict)
+    for member, report in reports.items():
+        for warning in report.warnings:
+            recorded[warning.type, warning.subject][member] = warning
+    same = defaultdict[tuple[str, str], list[tuple[str, Finding]]](list)
+    for member, finding in found:
+        same[finding.type, finding.subject if finding.cluster_wide else finding.message].append((member, finding))
+    merged = []
+    for copies in same.values():
+        first = copies[0][1]
+        members = [member for member, finding in copies if not finding.cluster_wide]
+        by_member = recorded[first.type, first.subject]
+        warnings = [warning for member, warning in by_member.items() if first.cluster_wide or member in members]
+        is_complete = len(warnings) >= max(len(members), 1)
+        merged.append(
+            ClusterFinding(
+                **msgspec.structs.asdict(first),
+                impact=first.get_impact(),
+                members=members,
+                warnings=[warning.uuid for warning in warnings],
+                is_acknowledged=is_complete and all(warning.is_acknowledged for warning in warnings),
+            )
+        )
+    return sorted(merged, key=lambda finding: (IMPACTS.index(finding.impact), -SEVERITIES.index(finding.severity)))
+
+
+def group(
+    findings: Sequence[ClusterFinding], current: Sequence[Incident]
+) -> tuple[list[ClusterFinding], list[Incident]]:
+    """Assign findings to the incidents of their causes, and drop the incidents of which nothing is left."""
+
+    def belongs(finding: Finding, incident: Incident) -> bool:
+        return finding.cause in incident.members and (incident.phase != "returned" or finding.type in _TRACES)
+
+    kept = [incident for incident in current if any(belongs(finding, incident) for finding in findings)]
+    assigned = []
+    for finding in findings:
+        indexes = (index for index, incident in enumerate(kept) if belongs(finding, incident))
+        assigned.append(msgspec.structs.replace(finding, incident=next(indexes, None)))
+    return assigned, kept
 
 
 async def _services(view: View) -> list[ReachedInstance]:

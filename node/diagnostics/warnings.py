@@ -14,8 +14,8 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from lxdnode.node.diagnostics.checks import CHECKS, Outcome, report_of, run_check
-from lxdnode.node.diagnostics.findings import Context, Finding, Report, RunningDaemon
+from lxdnode.node.diagnostics.checks import CHECKS, FROM_MEMORY, Outcome, report_of, run_check
+from lxdnode.node.diagnostics.findings import Context, Finding, Recorded, Report, RunningDaemon
 from lxdnode.node.errors import NotFound
 from lxdnode.node.machinery.local_state import LocalState, StateKind
 from lxdnode.node.machinery.work_queue import JobKind, WorkQueue
@@ -69,6 +69,9 @@ def _problem(finding: Finding, member: int) -> Problem:
         entity_url=finding.entity_url[:_MAX_TEXT],
         check=finding.check,
         is_event=finding.is_event,
+        cause=finding.cause,
+        progress=finding.progress[:_MAX_TEXT],
+        is_provisional=finding.is_provisional,
         member=0 if finding.cluster_wide else member,
     )
 
@@ -120,6 +123,7 @@ class Warnings:
 
         Args:
             patience: Seconds after which the report is returned with the earlier outcomes of the unfinished checks.
+                Those in `FROM_MEMORY` are always awaited.
         """
         requested_at = trio.current_time()
         for name in CHECKS:
@@ -127,14 +131,21 @@ class Warnings:
         with trio.move_on_after(patience):
             while min(self._began_at.values()) < requested_at:
                 await self._finished.wait()
+        while any(self._began_at[name] < requested_at for name in FROM_MEMORY & CHECKS.keys()):
+            await self._finished.wait()
         report = report_of(self._outcomes)
+        self._update(report)
+        self._queue.request(_SAVE, "", lambda _id: self._save())  # The disk may be what hangs.
+        report.warnings = [
+            Recorded(*_identity(warning.finding), id, warning.status == "acknowledged")
+            for id, warning in self._warnings.items()
+            if warning.status != "resolved"
+        ]
         began_at = min(self._began_at.values())
         if began_at >= requested_at and began_at > self._recorded_at:
             self._recorded_at = began_at
-            self._update(report)
             problems = (_problem(finding, self._node.member) for finding in report.findings)
             self.daemon.notifier.observe(problems, report.skipped, began_at)
-            self._queue.request(_SAVE, "", lambda _id: self._save())  # The disk may be what hangs.
         return report
 
     async def _run_check(self, name: str) -> None:
@@ -159,9 +170,11 @@ class Warnings:
             if finding := current.pop(_identity(warning.finding), None):
                 if warning.status == "resolved":
                     warning = replace(warning, status="new", count=warning.count + 1)
+                elif finding.is_worse_than(warning.finding):
+                    warning = replace(warning, status="new")
                 self._warnings[id] = replace(warning, finding=finding, last_seen_at=now)
             elif warning.status != "resolved":
-                if warning.finding.check not in report.skipped:
+                if warning.finding.check not in (*report.skipped, *report.pending):
                     self._warnings[id] = replace(warning, status="resolved")
             elif now - warning.last_seen_at > _KEEP_RESOLVED:
                 del self._warnings[id]

@@ -12,7 +12,7 @@ from lxdnode.node.errors import Invalid, NodeError, NotFound
 from lxdnode.node.failover import db, replica_db, takeover_db
 from lxdnode.node.failover.inventory import copies_of, divergences
 from lxdnode.node.instances import failover_policy, groups
-from lxdnode.node.machinery.timeutil import to_datetime
+from lxdnode.node.machinery.timeutil import in_message, to_datetime
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.members import Members
 from lxdnode.node.records import stacks
@@ -185,7 +185,7 @@ def unavailable(view: View, entry: Entry, members: Members) -> str:
 
 def period(since: datetime | None, until: datetime) -> str:
     """Describe the writes that a copy holds, as a noun phrase."""
-    return f"the writes {f'from {since:%F %T} ' if since else ''}until {until:%F %T} UTC"
+    return f"the writes {f'from {in_message(since)} ' if since else ''}until {in_message(until)}"
 
 
 def command(words: str, project: str) -> str:

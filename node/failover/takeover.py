@@ -1,5 +1,6 @@
 """Take over instances from a member that has released them or whose lease has expired, and start them."""
 
+import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -170,8 +171,15 @@ class Takeovers:
         report = freshness.report_of(self._node.members, instance.record.member)
         take_over = partial(takeover_db.take_over, id=id, host=self._instances.host, release=release, report=report)
         lacks_room = bool(full_pools.pool_without_room(group, self._node.members, self._node.member))
-        await self._transact(partial(take_over, lacks_room=lacks_room), request)
+        failed_at = 0.0 if release else self._failed_at(instance.record.member)
+        await self._transact(partial(take_over, lacks_room=lacks_room, failed_at=failed_at), request)
         logger.warning("taking over instance", instance=names)
+
+    def _failed_at(self, member: int) -> float:
+        """Return the Unix time of a member's last heartbeat, or 0 if it responds or has announced its shutdown."""
+        members = self._node.members
+        age = self._node.log.liveness().get(member)
+        return 0.0 if age is None or member in members.reachable() | members.stopping() else time.time() - age
 
     async def _create_volumes(self, takeover: Takeover) -> dict[str, Divergence]:
         """Create the local volumes from the chosen or else the newest data. Return what the old member gave, by key."""

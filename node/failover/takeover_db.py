@@ -174,6 +174,7 @@ def take_over(
     report: Report | None = None,
     *,
     lacks_room: bool = False,
+    failed_at: float = 0.0,
 ) -> None:
     """Make an instance's group and its volumes belong to the member at `host`, and record them as a `Takeover`.
 
@@ -184,6 +185,7 @@ def take_over(
         release: The old member's confirmation. Without one, its lease must have expired.
         report: The old member's last one, which tells until when the replicas were current.
         lacks_room: One of the group's pools has no more than its reserve free on the new member.
+        failed_at: Unix time of the old member's last heartbeat if it has fallen silent unannounced.
 
     Raises:
         NodeError: The instance's member is back, or an instance cannot be taken over.
@@ -196,6 +198,8 @@ def take_over(
     now = time.time()
     for instance in group:
         record = _next_failover(tx, plan, instance, reasons[instance.id], now, 0.0 if plan.is_complete else current_at)
+        if record.source == plan.source:  # Otherwise it continues the failover from another member.
+            record = msgspec.structs.replace(record, failed_at=failed_at)
         tx.put(FAILOVERS, instance.id, msgspec.structs.replace(record, full_member=host.member if lacks_room else 0))
         _end_handover(tx, instance)
     _keep_passed_over_replicas(tx, plan)

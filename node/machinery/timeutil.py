@@ -23,3 +23,8 @@ def to_datetime(seconds: float) -> datetime:
 def optional_datetime(seconds: float) -> datetime | None:
     """Convert a Unix timestamp to a UTC datetime, or to None if it is 0 or infinite."""
     return to_datetime(seconds) if 0 < seconds < float("inf") else None
+
+
+def in_message(time: float | datetime) -> str:
+    """Write a Unix time or a UTC datetime for a message. The web UI and `lxd-node status` show it in local time."""
+    return f"{time if isinstance(time, datetime) else to_datetime(time):%F %T} UTC"

@@ -12,6 +12,7 @@ import trio
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.http.proxies import Proxies
 from lxdnode.node.machinery.tasks import Wakeup
+from lxdnode.node.members.db import members
 from lxdnode.node.notifications import channels, mail, messages, webhook
 from lxdnode.node.notifications.ledger import Ledger
 from lxdnode.node.records.notifications import CHANNELS, Channel, Delivery, Problem
@@ -119,10 +120,11 @@ class Dispatcher:
         current = dict(self._node.store.view().all(CHANNELS))
         waits = [self.ledger.prune(current, now) - now]
         self._paces = {id: pace for id, pace in self._paces.items() if current.get(id) == pace.channel}
+        silent = self._silent()
         # A rehearsed disaster recovery has the channels of the cluster that it copies, and would mislead its readers.
         for id in () if is_paused(self._node.store.view()) else current.keys() - self._busy:
             pace = self._paces.setdefault(id, _Pace(current[id]))
-            due, later = self.ledger.due(id, pace.channel, now)
+            due, later = self.ledger.due(id, pace.channel, now, silent)
             if due and pace.next_at <= trio.current_time():
                 self._busy.add(id)
                 nursery.start_soon(self._deliver, id, pace)
@@ -130,6 +132,10 @@ class Dispatcher:
                 waits.append(pace.next_at - trio.current_time() if due else later - now)
         self._changed.set()
         return min(waits)
+
+    def _silent(self) -> set[str]:
+        reachable = self._node.members.reachable()
+        return {member.name for member in members(self._node.store.view()) if member.number not in reachable}
 
     async def _deliver(self, id: str, pace: _Pace) -> None:
         try:
@@ -139,7 +145,7 @@ class Dispatcher:
             pass
         else:
             is_current = self._node.store.view().get(CHANNELS, id) == pace.channel
-            if is_current and (due := self.ledger.due(id, pace.channel, time.time())[0]):
+            if is_current and (due := self.ledger.due(id, pace.channel, time.time(), self._silent())[0]):
                 await self._attempt(id, pace, due)
         self._busy.remove(id)
         self.wakeup.set()

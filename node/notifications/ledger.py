@@ -6,17 +6,25 @@ storm, or a receiver that is down, needs no more memory than the problems themse
 
 import hashlib
 import math
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 
 import msgspec
 from msgspec.structs import replace
 
 from lxdnode.drivers.config import is_true, split_list
 from lxdnode.node.notifications import channels
-from lxdnode.node.records.notifications import RESOLVED, SEVERITIES, Channel, Delivery, Problem
+from lxdnode.node.records.notifications import (
+    MEMBER_OFFLINE,
+    OUTDATED,
+    RESOLVED,
+    SEVERITIES,
+    Channel,
+    Delivery,
+    Problem,
+)
 
 KEEP_ENDED = 86400.0
-"""Seconds for which an ended problem is kept, and so for which sending it is retried."""
+"""Seconds for which an ended problem is kept, and so for which sending its end is retried."""
 MAX_ENDED = 2000
 _MAX_DELAY = 3600.0
 """The longest time in seconds for which a flapping problem must stay away to count as ended."""
@@ -68,15 +76,22 @@ class Ledger(msgspec.Struct):
         self.deliveries = {id: one for id, one in self.deliveries.items() if id in channel_ids}
         return kept[-1][0] + KEEP_ENDED if kept else math.inf
 
-    def due(self, id: str, channel: Channel, now: float) -> tuple[list[Problem], float]:
-        """Return the problems to send to a channel now, and when the next one is due."""
-        rules = _Rules(id, channel)
+    def due(self, id: str, channel: Channel, now: float, silent: Collection[str] = ()) -> tuple[list[Problem], float]:
+        """Return the problems to send to a channel now, and when the next one is due.
+
+        Args:
+            silent: The names of the members that do not respond. What they may have caused waits for their story.
+        """
+        stories = {problem.subject: problem for problem in self.problems.values() if problem.type == MEMBER_OFFLINE}
+        rules = _Rules(id, channel, stories, silent)
         times = [(rules.due_at(problem), problem) for problem in self.problems.values()]
         due = [problem for at, problem in times if at <= now]
         # An instance takes its problem along to another member, so the end on the old one is none.
         going_on = {(one.type, one.subject) for one in self.problems.values() if _is_open_on_instance(one)}
 
         def is_silent(one: Problem) -> bool:
+            if one.is_event:
+                return rules.is_in_story(one)
             is_told_end = bool(one.ended_at) and id in one.sent
             return is_told_end and (not rules.sends_resolved or (one.type, one.subject) in going_on)
 
@@ -103,17 +118,28 @@ def _seen_again(old: Problem | None, new: Problem, now: float) -> Problem:
         return replace(old, member=new.member, ended_at=0.0)
     if not old.ended_at:
         # A message may contain an age or a percentage, and each change would be a write to the database.
-        is_same = old.severity == new.severity
-        return old if is_same else replace(new, started_at=old.started_at, recurrences=old.recurrences, sent=old.sent)
-    sent = {id: told for id, told in old.sent.items() if told != RESOLVED}
+        if _essence(old) == _essence(new):
+            return old
+        return replace(new, started_at=old.started_at, recurrences=old.recurrences, sent=_still_told(old, new))
+    sent = _still_told(old, new)
     recurrences = old.recurrences + 1 if now - old.ended_at < _CALM else 0
     return replace(new, started_at=old.started_at if sent else now, recurrences=recurrences, sent=sent)
 
 
-class _Rules:
-    """A channel's settings that decide what is sent, and when."""
+def _essence(problem: Problem) -> tuple[object, ...]:
+    return problem.severity, problem.cause, problem.progress, problem.is_provisional
 
-    def __init__(self, id: str, channel: Channel) -> None:
+
+def _still_told(old: Problem, new: Problem) -> dict[str, str]:
+    """Return what the channels know of a problem that goes on or returns."""
+    has_progressed = not set(new.progress.split()) <= set(old.progress.split())
+    return {id: OUTDATED if has_progressed else told for id, told in old.sent.items() if told != RESOLVED}
+
+
+class _Rules:
+    """A channel's settings that decide what is sent, and when. `stories` has the offline members by name."""
+
+    def __init__(self, id: str, channel: Channel, stories: Mapping[str, Problem], silent: Collection[str]) -> None:
         self._id = id
         self._created_at = channel.created_at
         self._own_url = channels.url(channel.name)
@@ -121,19 +147,40 @@ class _Rules:
         self._severities = SEVERITIES[_rank(channels.setting(channel, "severity")) :]
         self._delay = int(channels.setting(channel, "resolved.delay"))
         self.sends_resolved = is_true(channels.setting(channel, "resolved"))
+        self._stories = stories
+        self._silent = () if MEMBER_OFFLINE.lower() in self._ignored else silent
 
     def due_at(self, problem: Problem) -> float:
         told = problem.sent.get(self._id)
         if told is None and not self._wants(problem):
             return math.inf
         if problem.is_event:
-            return 0.0 if told is None else math.inf
+            return self._release_at(problem) if told is None else math.inf
         if not problem.ended_at:
-            is_news = told is None or told == RESOLVED or _rank(told) < _rank(problem.severity)
-            return 0.0 if is_news and self._wants(problem) else math.inf
-        if told == RESOLVED:
-            return math.inf
+            is_news = told is None or told in (RESOLVED, OUTDATED) or _rank(told) < _rank(problem.severity)
+            return self._release_at(problem) if is_news and self._wants(problem) else math.inf
+        return math.inf if told in (None, RESOLVED) else self._end_at(problem)
+
+    def is_in_story(self, event: Problem) -> bool:
+        """Return whether the channel has heard of a failover in the story of its former member."""
+        story = self._stories.get(event.cause)
+        if story is None or not story.progress or story.sent.get(self._id) in (None, OUTDATED):
+            return False
+        return event.started_at <= (story.ended_at or math.inf)
+
+    def _end_at(self, problem: Problem) -> float:
         return problem.ended_at + min(self._delay << min(problem.recurrences, 12), _MAX_DELAY)
+
+    def _release_at(self, problem: Problem) -> float:
+        """Return when news may be sent. A consequence of a member's failure is sent only if it outlasts that."""
+        if problem.type == MEMBER_OFFLINE:
+            return math.inf if problem.is_provisional else 0.0
+        if problem.cause in self._silent:
+            return math.inf
+        story = self._stories.get(problem.cause)
+        if story is None or story.sent.get(self._id) in (None, RESOLVED):
+            return 0.0
+        return self._end_at(story) if story.ended_at else math.inf
 
     def _wants(self, problem: Problem) -> bool:
         return (

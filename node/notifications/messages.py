@@ -7,10 +7,10 @@ from datetime import UTC, datetime
 import msgspec
 
 from lxdnode.node.machinery.timeutil import to_datetime
-from lxdnode.node.members.db import is_clustered, name_of
+from lxdnode.node.members.db import is_clustered, members, name_of
 from lxdnode.node.notifications import channels
 from lxdnode.node.notifications.ledger import key_of
-from lxdnode.node.records.notifications import RESOLVED, SEVERITIES, Channel, Problem, Severity
+from lxdnode.node.records.notifications import MEMBER_OFFLINE, RESOLVED, SEVERITIES, Channel, Problem, Severity
 from lxdnode.node.store.tables import View
 
 _MAX_ITEMS = 100
@@ -92,12 +92,16 @@ def _location(view: View, member: int) -> str:
 
 def _item(view: View, problem: Problem) -> Item:
     status = _status(problem)
+    message = problem.message
+    if status == RESOLVED and problem.type == MEMBER_OFFLINE:  # The story would say that services are down.
+        is_member = any(member.name == problem.subject for member in members(view))
+        message = f"{problem.subject} {'is back' if is_member else 'was removed from the cluster'}"
     return Item(
         id=key_of(problem),
         status=status,
         type=problem.type,
         severity=problem.severity,
-        message=problem.message,
+        message=message,
         remedy=problem.remedy,
         location=_location(view, problem.member) if problem.member else "",
         entity_url=problem.entity_url,

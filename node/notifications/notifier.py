@@ -40,6 +40,9 @@ _POLL_INTERVAL = 1.0
 _SETTLE = 3.0
 """Seconds until a new leader has heard from all live members."""
 _REPORT_TIMEOUT = 15.0
+_RECOVERY = 120.0
+"""Seconds after a member has failed or returned in which the consequences are checked every `_RECHECK` seconds."""
+_RECHECK = 10.0
 
 
 class Observation(msgspec.Struct):
@@ -47,12 +50,10 @@ class Observation(msgspec.Struct):
 
     Attributes:
         skipped: The checks that have not given a complete result.
-        ended: Problems that have begun and ended since the leader last got an observation.
     """
 
     problems: list[Problem] = []
     skipped: list[str] = []
-    ended: list[Problem] = []
 
 
 class Notifier:
@@ -67,7 +68,6 @@ class Notifier:
         self._leading_since = math.inf
         self._latest: Observation | None = None
         self._latest_began_at = -math.inf
-        self._unreported: dict[str, Problem] = {}
         self._report = Wakeup()
 
     def tasks(self, raft: RaftNode, *events: str) -> tuple[Task, ...]:
@@ -84,14 +84,11 @@ class Notifier:
         """Pass on the result of this member's diagnostic checks, which began at `began_at` on trio's clock."""
         if not channels.exist(self._node.store.view()):
             self._latest = None
-            self._unreported.clear()
             return
         found = sorted((one for one in problems if one.type != NO_QUORUM), key=_priority)
         incomplete = {*skipped, *(one.check for one in found[MAX_PROBLEMS:])}
         self._latest = Observation(found[:MAX_PROBLEMS], sorted(incomplete))
         self._latest_began_at = began_at
-        own = [one for one in self._latest.problems if one.member]
-        self._unreported |= {key_of(one): one for one in own[: max(MAX_PROBLEMS - len(self._unreported), 0)]}
         self._report.set()
 
     def receive(self, member: int, observation: Observation) -> None:
@@ -101,9 +98,6 @@ class Notifier:
         ledger = leading.ledger
         now = time.time()
         own = [msgspec.structs.replace(one, member=member) for one in observation.problems if one.member]
-        if observation.ended:
-            ended = [msgspec.structs.replace(one, member=member) for one in observation.ended]
-            ledger.update(member, ended + own, now, observation.skipped)
         ledger.update(member, own, now, observation.skipped)
         shared = [one for one in observation.problems if not one.member]
         if member != self._node.member:
@@ -170,9 +164,7 @@ class Notifier:
             return
         if (leader := node.log.status().leader) is None:
             raise Unavailable("The cluster has no leader")
-        current = set(map(key_of, self._latest.problems))
-        reported = dict(self._unreported)
-        observation = msgspec.structs.replace(self._latest, ended=[reported[key] for key in reported.keys() - current])
+        observation = self._latest
         if leader == node.member:
             self.receive(leader, observation)
         else:
@@ -181,13 +173,14 @@ class Notifier:
                     (await node.peers.request(leader, "PUT", REPORT_PATH, msgspec.to_builtins(observation))).metadata()
             except (NodeError, trio.TooSlowError) as error:  # Another member may have become the leader.
                 raise Unavailable(f"Cannot report to the leader: {str(error) or 'timed out'}") from error
-        self._unreported = {key: one for key, one in self._unreported.items() if key not in reported}
 
     async def _watch_cluster(self, raft: RaftNode) -> None:
         """React to a lost quorum, a new leader, and members that go offline or return."""
         node = self._node
         known_leader: object = None
         known_presence: object = None
+        known_reachable: object = None
+        changed_at = -math.inf
         while True:
             await self._wait_for_channel(raft)
             await self.quorum.check()
@@ -195,15 +188,34 @@ class Notifier:
             if known_leader != (status.term, status.leader):
                 known_leader = (status.term, status.leader)
                 self._report.set()  # The previous leader may not have saved the last report.
-            if self._leading and trio.current_time() >= self._settled_at():
+            now = trio.current_time()
+            if not self._leading or now >= self._settled_at():
                 threshold = node.settings.number("cluster.offline_threshold")
-                presence = (status.term, {number: age > threshold for number, age in raft.liveness().items()})
+                offline = {number for number, age in raft.liveness().items() if age > threshold}
+                presence = (status.term, bool(self._leading), offline)
                 if presence != known_presence:
                     known_presence = presence
+                    changed_at = now
                     node.diagnostics_due.set()
+            if self._is_unsettled(now - changed_at, now - self._latest_began_at):
+                node.diagnostics_due.set()
+            if self._leading and known_reachable != (known_reachable := node.members.reachable()):
+                self._leading.wakeup.set()
             if status.has_quorum:
                 await raft.wait_for_peers()
             await trio.sleep(_POLL_INTERVAL)
+
+    def _is_unsettled(self, since_change: float, since_check: float) -> bool:
+        """Return whether to repeat the checks, because a notification waits for a failover or for a recovery.
+
+        Args:
+            since_change: Seconds since a member went offline or returned.
+            since_check: Seconds since the last checks began.
+        """
+        problems = self._latest.problems if self._latest else []
+        if self._leading and any(problem.is_provisional for problem in problems):
+            return True
+        return since_change < _RECOVERY and since_check > _RECHECK and any(problem.cause for problem in problems)
 
     async def _wait_for_channel(self, raft: RaftNode) -> None:
         if not channels.exist(self._node.store.view()):

@@ -97,6 +97,7 @@ class PastFailover(Record, frozen=True):
         tried: IDs of the members that have taken the instance over since its last start.
         copy: That of its handover.
         full_member: ID of the new member if one of the instance's pools had no room there at the time, or 0.
+        failed_at: Unix time of the former member's last heartbeat if it had fallen silent unannounced, or 0.
     """
 
     count: int
@@ -108,6 +109,7 @@ class PastFailover(Record, frozen=True):
     tried: tuple[int, ...]
     copy: str = ""
     full_member: int = 0
+    failed_at: float = 0.0
 
 
 class VolumeRef(Record, frozen=True):

@@ -7,6 +7,9 @@ from lxdnode.node.store.tables import Record, Table
 Severity = Literal["low", "moderate", "high"]
 SEVERITIES: tuple[Severity, ...] = ("low", "moderate", "high")
 RESOLVED = "resolved"
+OUTDATED = "outdated"
+MEMBER_OFFLINE = "Offline cluster member"
+"""The type of the problem whose message is the story of an incident."""
 NO_QUORUM = "Cluster has no quorum"
 """The type of the problem that the members report without a leader."""
 NO_QUORUM_REMEDY = (
@@ -39,7 +42,8 @@ class Problem(Record, frozen=True):
         member: The ID of the member that has found it, or 0 if it is cluster-wide.
         ended_at: When it was found to be gone, or 0.
         recurrences: How often it has returned soon after its end.
-        sent: What each channel was last told, by ID: the severity, or `RESOLVED`.
+        sent: What each channel was last told, by ID: the severity, `RESOLVED`, or `OUTDATED` after progress.
+        cause: As in a `Finding`, like `progress` and `is_provisional`.
     """
 
     type: str = ""
@@ -50,6 +54,9 @@ class Problem(Record, frozen=True):
     entity_url: str = ""
     check: str = ""
     is_event: bool = False
+    cause: str = ""
+    progress: str = ""
+    is_provisional: bool = False
     member: int = 0
     started_at: float = 0.0
     ended_at: float = 0.0

@@ -242,7 +242,7 @@ def test_offline_members_and_lost_quorum(cluster: Cluster) -> None:
     try:
         expect(cluster[1], "members", "cannot commit changes without these voters: m2, m3")
         cluster[2].signal(signal.SIGCONT)
-        expect(cluster[1], "members", "Member m3 is offline", "lxd-node cluster remove m3 --force")
+        expect(cluster[1], "members", "m3 failed at", "lxd-node cluster remove m3 --force")
         within(PATIENCE, "one warning", lambda: offline() == ["/1.0/cluster/members/m3"])
     finally:
         for member in cluster.members[1:]:

@@ -225,22 +225,6 @@ def test_unhealthy_container_is_not_listed_as_protected(web: Daemon) -> None:
 
 
 @pytest.mark.release
-def test_failover_is_notified_once(cluster: Cluster, web: Daemon, tmp_path: Path) -> None:
-    with receivers(tmp_path / "receivers", cluster.switch.up(4)[3]) as remote:
-        config = {"webhook.url": remote.url("ops"), "interval": "0", "severity": "high"}
-        web.post("/1.0/notification-channels", {"name": "ops", "type": "webhook", "config": config})
-        shorten_lease(web, cluster[1])
-        failover.power_off(cluster[1])
-        try:
-            [item] = remote.wait("ops", "Instance has failed over")
-        finally:
-            failover.set_threshold(web, PATIENT)
-            cluster[1].start().wait_ready()
-            web.delete("/1.0/notification-channels/ops")
-    assert (item["status"], item["location"], item["entity_url"]) == ("event", "m2", URL)
-
-
-@pytest.mark.release
 def test_unchanged_snapshots_are_replicated_once(cluster: Cluster, web: Daemon) -> None:
     pool = snapshot_history.pool_directory(cluster[2], "default")
     occupied = snapshot_history.occupied(pool)

@@ -187,23 +187,23 @@ def test_status_names_the_instances_of_a_member_that_hangs(
     container = make()
     owner = next(one for one in cluster.members if one.name == container.api.get(container.url)["location"])
     other = next(one for one in cluster.members if one is not owner)
-    sentence = f"unless only its daemon or its link has failed: {container.url.rpartition('/')[2]}"
+    name = container.url.rpartition("/")[2]
     add_webhook(other, remote, "hang")
     owner.signal(signal.SIGSTOP)
     try:
         code, output = status(other)
-        assert code != 0 and f"{owner.name} does not respond" in output and sentence in output
+        assert code == 3 and f"{owner.name} does not respond" in output and f"is unknown: {name}" in output
         [item] = remote.wait("hang", OFFLINE)
-        assert item["severity"] == "high" and sentence in item["message"]
+        assert item["severity"] == "high" and f"{name} is down" in item["message"]
         code, output = status(other)
-        assert code == 4 and output.startswith(f"DOWN\n  Member {owner.name} is offline")
+        assert code == 4 and output.startswith(f"DOWN\n  {owner.name} failed at ")
     finally:
         owner.signal(signal.SIGCONT)
     within(30, "the outage has ended", lambda: "DOWN" not in status(other)[1])
 
 
 @pytest.mark.release
-def test_problem_that_ends_while_the_receiver_is_down_is_still_sent(cluster: Cluster, remote: Receivers) -> None:
+def test_failing_receiver_is_reported_and_gets_no_end_without_a_start(cluster: Cluster, remote: Receivers) -> None:
     follower = next(member for member in cluster.members if member is not cluster.leader())
     mail = {"smtp.host": remote.address, "smtp.security": "none", "email.from": "a@b.c", "email.to": "spare@b.c"}
     with remote.failing("down"):
@@ -211,6 +211,7 @@ def test_problem_that_ends_while_the_receiver_is_down_is_still_sent(cluster: Clu
         follower.post(CHANNELS, {"name": "spare", "type": "email", "config": mail | PROMPT})
         with orphan(follower, "brief"):
             [finding] = within(30, "doctor knows", lambda: findings(follower, UNDELIVERED))
+            within(30, "the start", lambda: any("brief" in mail["text"] for mail in remote.messages("spare")))
         assert finding["message"].endswith('"down": the webhook responded with status 503')
         assert b"Failing" in follower.command("notification", "list").stdout
         assert scrape(follower).value("lxd_node_notification_channel_up", channel="down") == 0
@@ -218,9 +219,9 @@ def test_problem_that_ends_while_the_receiver_is_down_is_still_sent(cluster: Clu
         for text in (finding["message"], f"RESOLVED on {follower.name}"):
             within(30, text, lambda text=text: any(text in one["text"] for one in remote.messages("spare")))
 
-    [item] = remote.wait("down", ORPHAN)
-    assert (item["status"], item["location"]) == ("resolved", follower.name)
-    assert item["started_at"] < item["ended_at"]
+    with orphan(follower, "later"):
+        [item] = remote.wait("down", ORPHAN)
+    assert (item["status"], item["location"]) == ("firing", follower.name) and "later" in item["message"]
     within(30, "doctor is content", lambda: not findings(follower, UNDELIVERED))
     within(30, "it is up", lambda: scrape(follower).value("lxd_node_notification_channel_up", channel="down") == 1)
     assert_no_secret(cluster)

@@ -10,9 +10,9 @@ import trio
 
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.node.diagnostics import checks, task_checks
-from lxdnode.node.diagnostics.cluster_checks import instances_at_stake
+from lxdnode.node.diagnostics.cluster_checks import instances_on
 from lxdnode.node.diagnostics.finding_types import FindingType
-from lxdnode.node.diagnostics.findings import Context, Finding, Report
+from lxdnode.node.diagnostics.findings import Context, Finding, Recorded, Report
 from lxdnode.node.diagnostics.status import merge
 from lxdnode.node.diagnostics.warnings import Warnings
 from lxdnode.node.instances import db as instance_db
@@ -38,17 +38,57 @@ def with_instance(state: str, power: str) -> Tx:
     return tx
 
 
+@pytest.mark.parametrize(("member", "power", "names"), [(1, "RUNNING", "web"), (1, "STOPPED", ""), (2, "RUNNING", "")])
+async def test_silent_member_names_what_should_run_on_it(member: int, power: str, names: str) -> None:
+    assert await instances_on(with_instance(STOPPED, power).preview(), member) == names
+
+
 @pytest.mark.parametrize(
-    ("member", "state", "power", "sentence"),
+    ("acknowledged", "expected"),
+    [({"m1": True, "m2": True}, True), ({"m1": True, "m2": False}, False), ({"m1": True}, False), ({}, False)],
+)
+def test_finding_is_acknowledged_only_if_it_is_on_each_member(acknowledged: dict[str, bool], expected: bool) -> None:
+    reports = {member: Report([Finding("Risk", "high", "a risk", "", code="risk")]) for member in ("m1", "m2")}
+    for member, is_acknowledged in acknowledged.items():
+        reports[member].warnings = [Recorded("Risk", "", member, is_acknowledged)]
+    [finding] = merge(reports)
+    assert (finding.is_acknowledged, finding.warnings) == (expected, list(acknowledged))
+
+
+@pytest.mark.parametrize(
+    ("later", "is_acknowledged"),
     [
-        (1, RUNNING, "RUNNING", "These instances are down with it, unless only its daemon or its link has failed: web"),
-        (1, STOPPED, "RUNNING", "These instances are down with it: web"),
-        (1, STOPPED, "STOPPED", ""),
-        (2, RUNNING, "RUNNING", ""),
+        ([{"message": "91% used"}], True),
+        ([{"severity": "low"}], True),
+        ([{"severity": "high"}], False),
+        ([{"is_outage": True}], False),
+        ([{"progress": "web"}], False),
+        ([None, {}], False),
     ],
 )
-async def test_silent_member_names_what_should_run_on_it(member: int, state: str, power: str, sentence: str) -> None:
-    assert await instances_at_stake(with_instance(state, power).preview(), member, MagicMock()) == sentence
+async def test_acknowledgement_hides_no_worse_or_new_occurrence(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    nursery: trio.Nursery,
+    later: list[dict[str, Any] | None],
+    is_acknowledged: bool,
+) -> None:
+    first = Finding("Full", "moderate", "90% used", "", code="full")
+    found = [first]
+
+    async def check(_context: Context) -> list[Finding]:
+        return found
+
+    for name in list(checks.CHECKS):
+        monkeypatch.delitem(checks.CHECKS, name)
+    monkeypatch.setitem(checks.CHECKS, "full", check)
+    warnings = Warnings(MagicMock(node=MagicMock(directory=tmp_path, tasks=TaskRunner())))
+    nursery.start_soon(warnings.run)
+    await warnings.set_status((await warnings.check()).warnings[0].uuid, "acknowledged")
+    for change in later:
+        found = [] if change is None else [msgspec.structs.replace(first, **change)]
+        report = await warnings.check()
+    assert [warning.is_acknowledged for warning in report.warnings] == [is_acknowledged]
 
 
 def test_findings_are_merged_and_the_worst_come_first() -> None:

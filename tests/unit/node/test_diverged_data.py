@@ -42,7 +42,7 @@ def test_volume_that_was_set_aside_is_recognized(name: str, suffix: str) -> None
 @pytest.mark.parametrize(
     ("since", "until", "text"),
     [
-        (NOON.replace(hour=11), NOON, "the writes from 2027-01-31 11:00:00 until 2027-01-31 12:00:00 UTC"),
+        (NOON.replace(hour=11), NOON, "the writes from 2027-01-31 11:00:00 UTC until 2027-01-31 12:00:00 UTC"),
         (None, NOON, "the writes until 2027-01-31 12:00:00 UTC"),
     ],
 )

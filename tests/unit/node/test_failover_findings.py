@@ -64,6 +64,7 @@ def context_of(tx: Tx, member: int, *silent: int) -> Any:
     node.log.liveness.return_value = {number: 60 * (number in silent) for number in (1, 2, 3)}
     node.log.reports.return_value = {}
     node.members.has_lost_quorum.return_value = bool(missing)
+    node.members.stopping.return_value = set()
     node.members.failed_pools.return_value = set()
     node.members.pool_space.return_value = {}
     node.members.replication_report.return_value = b""
@@ -144,7 +145,10 @@ def test_address_is_moved_only_if_that_can_help(problem: Problem, reachable: set
 async def test_offline_member_names_what_fails_over(tx: Tx, problems: dict[str, str], is_promised: bool) -> None:
     tx.put(LEASES, "1", Lease("token", 30, 2, containers=("id",), state="expired", problems=problems))
     [finding] = await check_members(context_of(tx, 2, 1))
-    assert finding.message.endswith(". These fail over by themselves: shop_db") == is_promised
+    assert finding.message.endswith(
+        "shop_db is about to start on another member" if is_promised else "shop_db is down, and cannot fail over"
+    )
+    assert finding.is_provisional == is_promised
 
 
 @pytest.mark.parametrize("interval", [None, 10, 23])
@@ -153,3 +157,11 @@ async def test_summary_mentions_a_slow_link(tx: Tx, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(status, "status_of", lambda *_arguments: current)
     summary = await _failover(context_of(tx, 1).require_daemon().node)
     assert summary.message.endswith("interval of 1 instance to at most 23 seconds.") == (interval == 23)
+
+
+@pytest.mark.parametrize(("state", "count"), [("active", 0), ("revoked", 1)])
+async def test_slow_member_has_not_failed_until_its_lease_is_revoked(tx: Tx, state: Any, count: int) -> None:
+    tx.put(LEASES, "1", Lease("token", 30, 2, containers=("id",), state=state))
+    context = context_of(tx, 2, 1)
+    context.require_daemon().node.log.liveness.return_value = {1: 10, 2: 0, 3: 0}
+    assert len(await check_members(context)) == count

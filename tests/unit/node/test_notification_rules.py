@@ -4,11 +4,12 @@ import math
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from lxdnode.node.errors import Invalid
 from lxdnode.node.notifications import channels, messages
 from lxdnode.node.notifications.ledger import KEEP_ENDED, MAX_ENDED, Ledger
-from lxdnode.node.records.notifications import Channel, Problem
+from lxdnode.node.records.notifications import MEMBER_OFFLINE, Channel, Problem
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.fsm.state import State
 
@@ -17,9 +18,9 @@ FAILOVER = Problem(type="Instance has failed over", subject="web: 1", is_event=T
 MAIL = {"smtp.host": "mail.example.com", "email.from": "a@example.com", "email.to": "b@example.com"}
 
 
-def send(ledger: Ledger, now: float, config: dict[str, str] | None = None) -> list[str]:
+def send(ledger: Ledger, now: float, config: dict[str, str] | None = None, silent: tuple[str, ...] = ()) -> list[str]:
     """Deliver what is due, and return the severity of each problem, or "ended"."""
-    due = ledger.due("id", Channel(name="ops", type="webhook", config=config or {}), now)[0]
+    due = ledger.due("id", Channel(name="ops", type="webhook", config=config or {}), now, silent)[0]
     ledger.mark_sent("id", due)
     return ["ended" if problem.ended_at else problem.severity for problem in due]
 
@@ -95,6 +96,63 @@ def test_event_passes_the_severity_and_is_sent_once_wherever_it_is_found() -> No
     ledger.update(2, [Problem(type=FAILOVER.type, subject=FAILOVER.subject, is_event=True, member=2)], 3)
     ledger.update(2, [], 4)
     assert send(ledger, 1000, {"severity": "high"}) == []
+
+
+def test_end_is_not_sent_if_the_start_was_not() -> None:
+    ledger = Ledger()
+    ledger.update(1, [FULL], 1)
+    ledger.update(1, [], 2)
+    assert send(ledger, 1000) == []
+
+
+PENDING = Problem(type=MEMBER_OFFLINE, subject="m1", severity="high", cause="m1", is_provisional=True)
+OVERDUE = replace(PENDING, is_provisional=False)
+STORY = replace(OVERDUE, progress="web")
+MOVED = replace(FAILOVER, cause="m1", member=0)
+DIVERGED = Problem(type="Diverged data", severity="moderate", cause="m1")
+AWAY = ("m1",)
+
+
+@pytest.mark.parametrize(
+    ("steps", "config"),
+    [
+        pytest.param(
+            [
+                ([PENDING], AWAY, []),
+                ([PENDING, MOVED, DIVERGED], AWAY, []),
+                ([STORY, MOVED, DIVERGED], AWAY, ["high"]),
+                ([MOVED], (), []),
+                ([MOVED], (), ["ended"]),
+            ],
+            {},
+            id="one message for a power cut, and one for its end",
+        ),
+        pytest.param(
+            [([STORY, DIVERGED], AWAY, ["high"]), ([DIVERGED], (), []), ([DIVERGED], (), ["ended", "moderate"])],
+            {},
+            id="what outlasts the incident comes with its end",
+        ),
+        pytest.param(
+            [([OVERDUE], AWAY, ["high"]), ([STORY, MOVED], AWAY, ["high"]), ([STORY, MOVED], AWAY, [])],
+            {},
+            id="a late failover is told as well",
+        ),
+        pytest.param(
+            [([PENDING, MOVED], AWAY, []), ([MOVED], (), ["low"]), ([MOVED], (), [])],
+            {},
+            id="a failover is told although its member returned before the story",
+        ),
+        pytest.param(
+            [([STORY, MOVED], AWAY, ["low"])], {"ignore": MEMBER_OFFLINE}, id="nothing waits for an ignored story"
+        ),
+        pytest.param([([STORY, replace(FULL, member=0)], AWAY, ["high", "moderate"])], {}, id="other causes"),
+    ],
+)
+def test_incident_is_sent_as_one_story(steps: list[tuple[Any, Any, list[str]]], config: dict[str, str]) -> None:
+    ledger = Ledger()
+    for minute, (found, silent, expected) in enumerate(steps, 1):
+        ledger.update(0, found, 60 * minute)
+        assert send(ledger, 60 * minute, config, silent) == expected, minute
 
 
 def test_storm_fits_one_message_and_is_forgotten() -> None:
