@@ -89,7 +89,7 @@ def _take_for_manual(ui: Ui, tutorial: Tutorial, alpha: Daemon) -> None:
     tutorial.follow("Move it", "Bring the server back")
     failover.wait_protected(alpha, "web", 120)
     ui.load("/home")
-    ui.see("The checks found")
+    ui.see("gamma has failed")
     _save_for_manual(ui, "failover", 840)
 
 

@@ -1,5 +1,6 @@
 import { expect, test } from "vitest";
-import { objectOf, pageOf, remedyOf } from "./findings";
+import type { ClusterStatus } from "./api/types";
+import { objectOf, pageOf, partsOf, remedyOf, verdictOf } from "./findings";
 
 test.each([
   ["/1.0/instances/web?project=shop", "instances", [], "/instances/web?project=shop"],
@@ -36,4 +37,27 @@ test("a remedy acts in the object's project, not in the selected one", () => {
     name: "a/b",
     project: "shop",
   });
+});
+
+test.each([
+  ['Fix it, and run "lxc start web". Or "wait"', 'Fix it, and run <lxc start web>. Or "wait"'],
+  ["Only then, run: lxd-node cluster remove m1 --force", "Only then, run: <lxd-node cluster remove m1 --force>"],
+  ["Run: sysctl -w a.b=1, and remove the setting", "Run: <sysctl -w a.b=1>, and remove the setting"],
+  ["Start m1 and its lxd-node now", "Start m1 and its lxd-node now"],
+  ["m1 failed at 2027-01-31 18:00:00 UTC.", "m1 failed at <2027-01-31T18:00:00Z>."],
+  ["at 2027-99-31 18:00:00 UTC", "at 2027-99-31 18:00:00 UTC"],
+])("the commands and times in: %s", (message, marked) => {
+  const parts = partsOf(message).map(({ kind, text }) => (kind === "text" ? text : `<${text}>`));
+  expect(parts.join("")).toBe(marked);
+});
+
+test.each([
+  [[], {}, "The checks found no problem."],
+  [[{ impact: "notice" }], {}, "The checks found no problem."],
+  [[{ impact: "risk" }], {}, undefined],
+  [[{ impact: "down", is_acknowledged: true }], {}, "The checks found no new problem."],
+  [[], { m2: "m2 does not respond" }, "Not everything was checked."],
+])("the verdict on %j with the unchecked members %j is %s", (findings, unchecked, title) => {
+  const protection = { Backups: { status: "Not set up", message: "" } };
+  expect(verdictOf({ findings, unchecked, protection } as unknown as ClusterStatus)?.title).toBe(title);
 });

@@ -1,23 +1,99 @@
 /** What the UI makes of the findings of the health checks: a summary, a link and a remedy. */
 
-import type { ClusterStatus, Finding } from "./api/types";
+import type { ClusterStatus, Finding, Incident } from "./api/types";
 import * as format from "./format";
 
 /** Identifies a finding over time, so that its open dialog outlasts the next check. */
 export const keyOf = (one: Finding) => [one.type, one.subject || one.message, ...one.members].join(" ");
 
-/** Say how many problems there are, what could not be checked, and what is not protected. */
-export function summaryOf({ findings, unchecked, protection }: ClusterStatus) {
-  const sentences = [
-    `The checks found ${findings.length ? format.count(findings.length, "problem") : "no problem"}.`,
-    ...Object.values(unchecked).map((reason) => `${reason}.`),
-    ...Object.entries(protection)
-      .filter(([, one]) => one.status !== "OK")
-      .map(([name, one]) => `${name}: ${one.status.toLowerCase()}.`),
-  ];
-  const isBad = findings.some((one) => one.impact === "down" || one.severity === "high");
-  const kind = isBad ? "bad" : findings.length || sentences.length > 1 ? "warn" : "info";
-  return { kind, text: sentences.join(" ") } as const;
+/** Return the colour that findings deserve together. */
+export function toneOf(findings: Finding[]) {
+  const impacts = findings.filter((finding) => !finding.is_acknowledged).map((finding) => finding.impact);
+  return impacts.includes("down") ? "bad" : impacts.includes("risk") ? "warn" : "info";
+}
+
+/** An incident with its findings. */
+export interface Story {
+  incident: Incident;
+  findings: Finding[];
+  tone: ReturnType<typeof toneOf>;
+}
+
+/** Split the findings into the incidents, the other problems, mere notices, and what has been acknowledged. */
+export function sortOut({ findings, incidents = [] }: ClusterStatus) {
+  const all = incidents.map((incident, index): Story => {
+    const own = findings.filter((finding) => finding.incident === index);
+    return { incident, findings: own, tone: toneOf(own) };
+  });
+  const stories = all.filter((story) => story.findings.some((finding) => !finding.is_acknowledged));
+  const others = findings.filter((finding) => typeof finding.incident !== "number" && !finding.is_acknowledged);
+  const told = new Set(stories.flatMap((story) => story.findings));
+  return {
+    stories,
+    problems: others.filter((finding) => finding.impact !== "notice"),
+    notices: others.filter((finding) => finding.impact === "notice"),
+    acknowledged: findings.filter((finding) => finding.is_acknowledged && !told.has(finding)),
+  };
+}
+
+/** Say what could not be checked, or else that all is well. Return nothing if there is a problem to show instead. */
+export function verdictOf({ findings, unchecked, protection }: ClusterStatus) {
+  const reasons = Object.values(unchecked).map((reason) => `${reason}.`);
+  if (reasons.length) return { tone: "warn", title: "Not everything was checked.", text: reasons.join(" ") } as const;
+  if (toneOf(findings) !== "info") return undefined;
+  const risk = Object.values(protection).find(({ status }) => status === "At risk");
+  if (risk) return { tone: "warn", title: risk.message, text: "" } as const;
+  const hasKnown = findings.some((finding) => finding.impact !== "notice");
+  return { tone: "good", title: `The checks found no ${hasKnown ? "new " : ""}problem.`, text: "" } as const;
+}
+
+const ADVICE: Record<string, string> = {
+  "Quorum No redundancy": "The cluster would not survive the loss of a member.",
+  "Failover Not set up": "Failover is not set up.",
+  "Failover Incomplete": "Not all instances could fail over now.",
+  "Backups Not set up": "Backups are not set up.",
+  "Backups Incomplete": "Not everything has a current backup.",
+};
+
+/** Say what is worth knowing although nothing is wrong. */
+export function adviceOf(status: ClusterStatus, isClustered: boolean): string {
+  const { stories, notices, acknowledged } = sortOut(status);
+  const gaps = Object.entries(status.protection).filter(([name]) => isClustered || name === "Backups");
+  return [
+    ...stories.flatMap(({ incident }) =>
+      incident.phase === "returned" ? `${incident.members[0]} is back after a failure.` : [],
+    ),
+    ...gaps.flatMap(([name, protection]) => ADVICE[`${name} ${protection.status}`] ?? []),
+    ...(acknowledged.length ? [`${format.count(acknowledged.length, "finding")} acknowledged.`] : []),
+    ...(notices.length ? [`${format.count(notices.length, "note")}.`] : []),
+  ].join(" ");
+}
+
+/** Return how soon to read the status again. No event tells that a slow member has answered, or that a lease ended. */
+export function secondsUntilCheck(status?: ClusterStatus): number {
+  const phases = (status?.incidents ?? []).map((incident) => incident.phase);
+  if (!status || Object.keys(status.unchecked).length || phases.includes("failing_over")) return 3;
+  return phases.length ? 10 : 60;
+}
+
+const PROGRAM = "(?:lxc|lxd-node|systemctl|journalctl|sysctl|timedatectl|modprobe|apt|apt-get) ";
+const MARKUP = new RegExp(
+  String.raw`(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d) UTC|"(${PROGRAM}[^"]*)"|(?<=(?:[Rr]un|with|in|use): )(${PROGRAM}.*?)(?=\. |, and |$)`,
+  "g",
+);
+
+/** Split a message of the daemon into prose, shell commands, and times in RFC 3339 format. */
+export function partsOf(message: string): { kind: "text" | "command" | "time"; text: string }[] {
+  const parts: ReturnType<typeof partsOf> = [];
+  let end = 0;
+  for (const { 0: whole, 1: time, 2: quoted, 3: command, index } of message.matchAll(MARKUP)) {
+    const moment = time && `${time.replace(" ", "T")}Z`;
+    if (moment && Number.isNaN(Date.parse(moment))) continue; // A message may quote an instance's output.
+    parts.push({ kind: "text", text: message.slice(end, index) });
+    parts.push(moment ? { kind: "time", text: moment } : { kind: "command", text: quoted ?? command });
+    end = index + whole.length;
+  }
+  return [...parts, { kind: "text" as const, text: message.slice(end) }].filter((part) => part.text);
 }
 
 /** The pages of the API's objects. The first match counts. */
@@ -79,7 +155,7 @@ const REMEDIES = {
   backup_maintenance_failed: ["verify", "backup-targets"],
   notifications_not_delivered: ["test-channel", "notification-channels"],
   role_amounts_to_root: ["restrict", "projects"],
-  member_offline: ["remove-member", "members"],
+  member_offline: ["open-member", "members"],
   certificate_expiry: ["remove-certificate", "certificates"],
   trash_takes_space: ["open-trash", "storage-pools"],
   diverged_data: ["open-diverged-data", "diverged-data"],

@@ -18,12 +18,13 @@ export const cache = new QueryClient({
 });
 
 /** Read a URL, and read it again whenever an event concerns it. With `every`, also after that many seconds. */
-export function useApi<T>(url: string | null, every?: number) {
+export function useApi<T>(url: string | null, every?: number | ((data?: T) => number)) {
   const result = useQuery({
     queryKey: [url],
     queryFn: ({ signal }) => get<T>(url!, signal),
     enabled: url !== null,
-    refetchInterval: every && every * 1000,
+    refetchInterval:
+      typeof every === "function" ? ({ state }) => 1000 * every(state.data?.data) : every && every * 1000,
   });
   const at = result.dataUpdatedAt / 1000;
   return { data: result.data?.data, at, etag: result.data?.etag, error: result.error, reload: result.refetch };
@@ -92,6 +93,9 @@ const AFFECTED: Record<string, string[]> = {
   "offsite-": urls.OF_OFFSITE_BACKUPS,
   "warning-": [urls.warnings.all, urls.server.healthChecks],
 };
+/** The events after which the health checks may find something else. Each reading makes all members run them. */
+const CHANGES_HEALTH =
+  /^(instance-(started|stopped|shutdown|restarted|recovered|(un)?healthy|failed-over|deleted)$|cluster-|offsite-)/;
 /** Events that change nothing. Some are caused by reading, which would otherwise never end. */
 const READS = /-(retrieved|exec|console)$/;
 const BATCH_MS = 250;
@@ -172,6 +176,7 @@ function handle(event: Event): void {
     update({ health: event.metadata });
   } else if (!READS.test(event.metadata.action)) {
     const affected = Object.entries(AFFECTED).filter(([start]) => event.metadata.action.startsWith(start));
+    if (CHANGES_HEALTH.test(event.metadata.action)) refresh(urls.server.healthChecks);
     refresh(urls.history.all, ...affected.flatMap(([, prefixes]) => prefixes));
   }
 }

@@ -4,33 +4,22 @@ import { Box, Plus } from "lucide-react";
 import { Link } from "react-router-dom";
 import { path, query } from "../api/client";
 import { useApi, useApis, useLive } from "../api/live";
-import type {
-  BackupStatus,
-  BackupSubject,
-  ClusterStatus,
-  FailoverStatus,
-  Instance,
-  InstanceState,
-  Member,
-} from "../api/types";
+import type { BackupStatus, BackupSubject, FailoverStatus, Instance, InstanceState, Member } from "../api/types";
 import * as urls from "../api/urls";
 import { Endpoints } from "../components/Endpoints";
 import { MemberCard } from "../components/MemberCard";
 import { type Column, Table } from "../components/Table";
-import { Badge, Empty, Load, Notice, Page, Section } from "../components/basics";
+import { Badge, Empty, Load, Page, Section } from "../components/basics";
 import { InProject, useScope } from "../context";
-import { keyOf, summaryOf } from "../findings";
 import * as format from "../format";
 import { isActive, statusOf } from "../instances";
 import { backupOf, idOf, mayHaveCheck, wantsFailover, worstFailover } from "../overview";
 import { servicesOf, stackKeyOf, stackLink, stackState } from "../stacks";
 import { Checklist } from "./Checklist";
-import { Problem } from "./Problem";
-import { CHECK_SECONDS } from "./Risks";
+import { Problems } from "./Problems";
 import { Protect } from "./protection";
 import "./home.css";
 
-const MAX_PROBLEMS = 5;
 /** Seconds between readings of health, replicas and backups, which change without an event. */
 const SAMPLE_SECONDS = 10;
 const MAX_ENDPOINTS = 2;
@@ -63,31 +52,6 @@ export function Home() {
         {!isEmpty && checklist}
       </div>
     </Page>
-  );
-}
-
-function Problems() {
-  const { link } = useScope();
-  const loaded = useApi<ClusterStatus>(urls.server.healthChecks, CHECK_SECONDS);
-  // An old result would reassure falsely.
-  if (loaded.error) return <Notice kind="warn">The health checks gave no result: {loaded.error.message}</Notice>;
-  if (!loaded.data) return <Notice kind="info">Checking…</Notice>;
-  const { kind, text } = summaryOf(loaded.data);
-  const shown = loaded.data.findings.slice(0, MAX_PROBLEMS);
-  const more = loaded.data.findings.length - shown.length;
-  return (
-    <div className="stack">
-      <Notice kind={kind}>
-        {text} <Link to={link("/risks")}>{more ? `Show ${more} more` : "Details"}</Link>
-      </Notice>
-      {shown.length > 0 && (
-        <article className="card divided" aria-label="Problems">
-          {shown.map((finding) => (
-            <Problem key={keyOf(finding)} finding={finding} />
-          ))}
-        </article>
-      )}
-    </div>
   );
 }
 

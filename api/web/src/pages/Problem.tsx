@@ -2,17 +2,16 @@
 
 import { Link } from "react-router-dom";
 import { call, get, path, query } from "../api/client";
-import { useApi, useLive } from "../api/live";
-import type { BackupStatus, Finding, Instance, Member } from "../api/types";
+import { useApi } from "../api/live";
+import type { BackupStatus, Finding, Instance } from "../api/types";
 import * as urls from "../api/urls";
 import { Action, Delete, DialogAction } from "../components/actions";
 import { Badge } from "../components/basics";
 import { InProject, useScope } from "../context";
-import { objectOf, pageOf, remedyOf } from "../findings";
+import { objectOf, pageOf, partsOf, remedyOf } from "../findings";
 import * as format from "../format";
 import { manualLink } from "../manual";
 import { mayOpen } from "../menu";
-import { RemoveMember } from "./Cluster";
 import { AddBackupTarget } from "./backupTargets";
 import { backUp } from "./backups";
 import { UpdateImage } from "./health";
@@ -20,29 +19,73 @@ import { TestChannel } from "./notifications";
 
 const SHUTDOWN_SECONDS = 60;
 
-export function Problem({ finding }: { finding: Finding }) {
+const IMPACTS = { down: "Down", risk: "At risk", notice: "Note" };
+
+/** Show a finding. As a detail of an incident, it does not repeat the `story`, and is acknowledged with the incident. */
+export function Problem({ finding, story }: { finding: Finding; story?: string }) {
   const { link, rightsIn } = useScope();
   const { project } = objectOf(finding.entity_url);
   const page = pageOf(finding);
   const isLinked = page && mayOpen(rightsIn(project), page.split(/[/?]/)[1]);
+  const state = finding.impact === "risk" && finding.severity !== "high" ? "Needs attention" : IMPACTS[finding.impact];
   return (
     <div className="problem">
       <div>
-        <Badge>{finding.impact === "down" ? "Down" : finding.severity}</Badge>{" "}
+        <Badge>{finding.is_acknowledged ? "Acknowledged" : state}</Badge>{" "}
         <strong>{isLinked ? <Link to={page}>{finding.type}</Link> : finding.type}</strong>
-        {finding.members.length > 0 && ` on ${finding.members.join(", ")}`}
-        <p>{finding.message}</p>
-        <p className="muted">{finding.remedy}</p>
+        {finding.members.length > 0 && <span className="muted"> on {finding.members.join(", ")}</span>}
+        {finding.message !== story && (
+          <p>
+            <Message text={finding.message} />
+          </p>
+        )}
+        <p className="muted">
+          <Message text={finding.remedy} />
+        </p>
       </div>
       <div className="row">
         <InProject project={project}>
           <Remedy finding={finding} />
         </InProject>
+        {!story && <Acknowledge findings={[finding]} what={finding.type} />}
         <Link to={link(manualLink(`troubleshooting#${finding.check}`))} aria-label={`Manual on: ${finding.type}`}>
           Manual
         </Link>
       </div>
     </div>
+  );
+}
+
+/** Show a text of the daemon with its commands as code, and its times as local ones. Today's times have no date. */
+export function Message({ text, precision = "medium" }: { text: string; precision?: "short" | "medium" }) {
+  return partsOf(text).map((part, index) => {
+    if (part.kind === "text") return part.text;
+    if (part.kind === "command") return <code key={index}>{part.text}</code>;
+    const date = new Date(part.text);
+    const dateStyle = date.toDateString() === new Date().toDateString() ? undefined : "medium";
+    return (
+      <time key={index} dateTime={part.text} title={format.time(part.text)}>
+        {date.toLocaleString(undefined, { dateStyle, timeStyle: precision })}
+      </time>
+    );
+  });
+}
+
+/** The button that acknowledges findings, or that takes this back if all of them are acknowledged. */
+export function Acknowledge({ findings, what }: { findings: Finding[]; what: string }) {
+  const { isAdmin } = useScope();
+  const warnings = findings.flatMap((finding) => finding.warnings);
+  if (!isAdmin || !warnings.length) return null;
+  const isDone = findings.every((finding) => finding.is_acknowledged);
+  const label = isDone ? "Reopen" : "Acknowledge";
+  const status = isDone ? "new" : "acknowledged";
+  return (
+    <Action
+      label={label}
+      name={`${label} ${what}`}
+      done={isDone ? undefined : "Acknowledged. It stays listed under Risks, and returns if it gets worse"}
+      run={() => Promise.all(warnings.map((uuid) => call("PUT", urls.warnings.one(uuid), { status })))}
+    />
   );
 }
 
@@ -79,8 +122,13 @@ function Remedy({ finding }: { finding: Finding }) {
           <p>Its instances can then no longer be privileged, or use the hosts' files and devices.</p>
         </DialogAction>
       );
-    case "remove-member":
-      return <Remove name={name} />;
+    case "open-member":
+      // Its removal is on that page. It gives up data, and is rarely the right response to an outage.
+      return (
+        <Link className="button" to={path`/cluster/${name}`}>
+          Show {name}
+        </Link>
+      );
     case "remove-certificate":
       return (
         <Delete noun="certificate" name={format.shorten(name)} run={() => call("DELETE", urls.certificates.one(name))}>
@@ -142,10 +190,4 @@ function Power({ action, name }: { action: "start" | "stop" | "restart"; name: s
 function Update({ name }: { name: string }) {
   const instance = useApi<Instance>(useScope().api(urls.instances.one(name))).data;
   return instance && <UpdateImage instance={instance} />;
-}
-
-function Remove({ name }: { name: string }) {
-  const hasQuorum = useLive((live) => live.health?.has_quorum);
-  const member = useApi<Member[]>(urls.members.expanded).data?.find((one) => one.server_name === name);
-  return hasQuorum && member && <RemoveMember member={member} />;
 }

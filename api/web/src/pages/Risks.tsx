@@ -1,15 +1,15 @@
 /** What `lxd-node status` shows: the findings of all members, and what has no protection in the first place. */
 
+import { ChevronRight } from "lucide-react";
 import { Link } from "react-router-dom";
-import { useApi } from "../api/live";
 import type { ClusterStatus, Finding } from "../api/types";
-import * as urls from "../api/urls";
-import { Badge, Load, Notice, Page } from "../components/basics";
+import { Badge, Load, Page } from "../components/basics";
 import { useScope } from "../context";
-import { keyOf, summaryOf } from "../findings";
+import { keyOf, sortOut } from "../findings";
 import { Problem } from "./Problem";
+import { IncidentCard, Verdict, useClusterStatus } from "./Problems";
 
-export const CHECK_SECONDS = 60;
+const PARTLY_CHECKED = "Nothing new was found on the members that have answered.";
 const OTHER = "Everything else";
 const AREAS: Record<string, { checks: string[]; page?: string; passed?: string }> = {
   Quorum: { checks: ["members", "clocks"], page: "/cluster" },
@@ -26,7 +26,7 @@ const AREAS: Record<string, { checks: string[]; page?: string; passed?: string }
 const areaOf = (check: string) => Object.keys(AREAS).find((name) => AREAS[name].checks.includes(check)) ?? OTHER;
 
 export function Risks() {
-  const loaded = useApi<ClusterStatus>(urls.server.healthChecks, CHECK_SECONDS);
+  const loaded = useClusterStatus();
   return (
     <Page title="Is anything at risk?" actions={<button onClick={() => void loaded.reload()}>Check now</button>}>
       {/* An old result would reassure falsely. */}
@@ -39,26 +39,26 @@ export function Risks() {
 
 function Results({ status, checkedAt }: { status: ClusterStatus; checkedAt: number }) {
   const { isAdmin } = useScope();
-  const { findings, protection } = status;
-  const outages = findings.filter((one) => one.impact === "down");
-  const summary = summaryOf(status);
+  const { protection } = status;
+  const { stories, problems, notices, acknowledged } = sortOut(status);
+  const isIncomplete =
+    Object.keys(status.unchecked).length > 0 || status.findings.some(({ code }) => code === "member_offline");
   return (
     <div className="stack">
-      <Notice kind={summary.kind}>{summary.text}</Notice>
-      {outages.length > 0 && (
-        <article className="card stack member" aria-label="Down">
-          <h2>Down</h2>
-          {outages.map((problem) => (
-            <Problem key={keyOf(problem)} finding={problem} />
-          ))}
-        </article>
-      )}
+      {stories.map((story) => (
+        <IncidentCard key={story.incident.members.join()} story={story} />
+      ))}
+      <Verdict status={status} />
       {Object.entries(AREAS).map(([name, { page, passed }]) => {
-        const own = findings.filter((one) => areaOf(one.check) === name);
-        const badge = badgeOf(own, protection[name]?.status ?? "OK", Object.keys(status.unchecked).length > 0);
-        const text = protection[name]?.message ?? (badge === "OK" && passed);
+        const inArea = (finding: Finding) => areaOf(finding.check) === name;
+        const own = [...problems, ...notices].filter(inArea);
+        const isKnown = acknowledged.some((finding) => inArea(finding) && finding.impact !== "notice");
+        // The summary of a protection covers the whole cluster, even if a member has not answered.
+        const state = protection[name]?.status ?? (isIncomplete ? "Unknown" : "OK");
+        const badge = badgeOf(own, state === "OK" && isKnown ? "Acknowledged" : state);
+        const text = protection[name]?.message ?? (badge === "OK" ? passed : badge === "Unknown" && PARTLY_CHECKED);
         return (
-          <article key={name} className="card stack member" aria-label={name}>
+          <article key={name} className="card risk-area" aria-label={name}>
             <div className="section-header">
               <div className="row">
                 <h2>{page && isAdmin ? <Link to={page}>{name}</Link> : name}</h2>
@@ -66,22 +66,33 @@ function Results({ status, checkedAt }: { status: ClusterStatus; checkedAt: numb
               </div>
               <span className="muted">{text}</span>
             </div>
-            {own
-              .filter((one) => one.impact !== "down")
-              .map((problem) => (
-                <Problem key={keyOf(problem)} finding={problem} />
-              ))}
+            {own.map((finding) => (
+              <Problem key={keyOf(finding)} finding={finding} />
+            ))}
           </article>
         );
       })}
+      {acknowledged.length > 0 && (
+        <details className="card quiet-findings">
+          <summary>
+            <ChevronRight />
+            Acknowledged ({acknowledged.length})
+          </summary>
+          <div className="divided">
+            {acknowledged.map((finding) => (
+              <Problem key={keyOf(finding)} finding={finding} />
+            ))}
+          </div>
+        </details>
+      )}
       <small>Checked at {new Date(1000 * checkedAt).toLocaleTimeString()}</small>
     </div>
   );
 }
 
 /** Return the state of an area. Its findings are sorted, the worst first. */
-function badgeOf(findings: Finding[], protection: string, hasUnchecked: boolean): string {
+function badgeOf(findings: Finding[], otherwise: string): string {
   if (findings[0]?.impact === "down") return "Down";
   if (findings.length) return findings[0].severity === "high" ? "At risk" : "Needs attention";
-  return protection === "OK" && hasUnchecked ? "Unknown" : protection;
+  return otherwise;
 }
