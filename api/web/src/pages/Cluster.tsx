@@ -287,7 +287,7 @@ function Warnings() {
                 render: (row) => <Badge>{row.status === "new" ? row.severity : "acknowledged"}</Badge>,
                 minor: true,
               },
-              ...(isClustered ? [{ title: "Member", text: (row: Warning) => row.location }] : []),
+              ...(isClustered ? [{ title: "Member", text: (row: Warning) => row.location, minor: true }] : []),
               {
                 title: "Problem and remedy",
                 render: (row) => (

@@ -1,4 +1,5 @@
 import { Trash2, Undo2 } from "lucide-react";
+import { Link } from "react-router-dom";
 import { call } from "../api/client";
 import { useApi } from "../api/live";
 import type { TrashEntry } from "../api/types";
@@ -13,7 +14,7 @@ import * as format from "../format";
 const kindOf = (entry: TrashEntry) => (entry.type === "instance" ? "instances" : "storage_volumes");
 
 export function Trash() {
-  const { api, isClustered, may } = useScope();
+  const { api, link, isAdmin, isClustered, may } = useScope();
   const retention = useRetention();
   const entries = useApi<TrashEntry[]>(api(urls.trash.expanded));
   const restore = async ({ id }: TrashEntry, { text }: Values) => {
@@ -58,7 +59,12 @@ export function Trash() {
               <Empty icon={Trash2} title="The trash is empty">
                 {retention
                   ? `Deleted instances and volumes are kept here for ${format.period(retention)}.`
-                  : "To keep deleted instances and volumes here, set trash.retention for the server or the project."}
+                  : "Deleted instances and volumes are kept here only while the trash is switched on."}
+                {!retention && isAdmin && (
+                  <p>
+                    <Link to={link("/settings?search=trash.retention")}>Choose how long to keep them</Link>
+                  </p>
+                )}
               </Empty>
             }
             columns={[

@@ -9,7 +9,20 @@ import type { BackupTarget, Config, KeyHelp } from "../api/types";
 import * as urls from "../api/urls";
 import { Menu } from "../components/Menu";
 import { Action, DialogAction, type Values } from "../components/actions";
-import { Ago, Badge, Check, Copyable, Facts, Input, Load, Notice, Page, Select, TextArea } from "../components/basics";
+import {
+  Ago,
+  Badge,
+  Check,
+  Copyable,
+  Facts,
+  Input,
+  Load,
+  Notice,
+  Page,
+  Section,
+  Select,
+  TextArea,
+} from "../components/basics";
 import { KeysForm, useKeys } from "../components/keys";
 import { useNames, useScope } from "../context";
 import * as format from "../format";
@@ -247,9 +260,11 @@ export function BackupTargetDetail() {
                 ["Credentials", target.credentials.join(", ")],
                 ["Last verified", format.time(target.verified_at) ? <Ago time={target.verified_at} /> : "Never"],
                 ["Last pruned", format.time(target.pruned_at) ? <Ago time={target.pruned_at} /> : "Never"],
-                ...policyOf(target.config, keys),
               ]}
             />
+            <Section title="Retention and maintenance">
+              <Facts items={policyOf(target.config, keys)} />
+            </Section>
             <Activity project="default" />
           </div>
         )}

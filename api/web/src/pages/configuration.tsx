@@ -39,6 +39,7 @@ export function ProfileDetail() {
     <DetailPage
       noun="profile"
       kind="profiles"
+      mayDelete={name === "default" ? false : undefined}
       name={name}
       parent={["Profiles", "/profiles"]}
       base={path`/profiles/${name}`}
@@ -177,6 +178,22 @@ function CreateProject() {
   );
 }
 
+const PROJECT: Record<string, ConfigField[]> = {
+  Limits: [
+    { key: "limits.instances", label: "Instances", placeholder: "No limit" },
+    { key: "limits.cpu", label: "CPUs", placeholder: "No limit" },
+    { key: "limits.memory", label: "Memory", placeholder: "No limit", help: "Such as 16GiB" },
+    { key: "limits.disk", label: "Disk space", placeholder: "No limit", help: "Such as 500GiB" },
+  ],
+  Isolation: [
+    { key: "restricted", label: "Restrict what its instances may use of the hosts" },
+    { key: "features.images", label: "It has its own images" },
+    { key: "features.profiles", label: "It has its own profiles" },
+    { key: "features.storage.volumes", label: "It has its own volumes" },
+    { key: "features.networks", label: "It has its own networks and ACLs" },
+  ],
+};
+
 export function ProjectDetail() {
   const { onProject } = useScope();
   const [name] = useNames();
@@ -184,7 +201,7 @@ export function ProjectDetail() {
     <DetailPage
       noun="project"
       readOnly={!onProject("can_edit", name)}
-      mayDelete={onProject("can_delete", name)}
+      mayDelete={name !== "default" && onProject("can_delete", name)}
       name={name}
       parent={["Projects", "/projects"]}
       base={path`/projects/${name}`}
@@ -193,7 +210,17 @@ export function ProjectDetail() {
       fields={["description", "config"]}
       above={<ProjectUsage name={name} />}
       menu={name !== "default" && onProject("can_delete", name) && <DeleteWithContents name={name} />}
-    />
+      keysApart
+    >
+      {(value, change) => (
+        <ConfigFields
+          entity="project"
+          groups={PROJECT}
+          config={value.config}
+          onChange={(config) => change({ config })}
+        />
+      )}
+    </DetailPage>
   );
 }
 

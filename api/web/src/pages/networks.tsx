@@ -298,7 +298,7 @@ const addressOf = (row: Allocation) => row.addresses.replace(/\/(32|128)$/, "");
 
 export function Addresses() {
   return (
-    <Page title="Addresses">
+    <Page title="Addresses" subtitle="The addresses that networks, instances and forwards use.">
       <Load from={useApi<Allocation[]>(useScope().api(urls.networks.allocations), LEASE_SECONDS)}>
         {(rows) => (
           <Table

@@ -8,6 +8,7 @@ import { call, get, path, query } from "../api/client";
 import { useApi, useLive } from "../api/live";
 import type { Named, Pool, PoolResources, StorageDriver, Volume, VolumeState } from "../api/types";
 import * as urls from "../api/urls";
+import { type ConfigField, ConfigFields } from "../components/ConfigFields";
 import { DialogAction, type Values } from "../components/actions";
 import { Badge, Check, Facts, Input, Meter, Notice, Select } from "../components/basics";
 import { useNames, useScope, useTargets } from "../context";
@@ -458,6 +459,16 @@ function MoveVolume({ pool, volume }: VolumeProps) {
   );
 }
 
+const SCHEDULE_HELP = "@hourly, @daily, @weekly or a cron expression";
+const VOLUME: Record<string, ConfigField[]> = {
+  "Size and schedules": [
+    { key: "size", label: "Size", help: "Such as 20GiB" },
+    { key: "backups.schedule", label: "Back it up by itself", help: SCHEDULE_HELP },
+    { key: "snapshots.schedule", label: "Take snapshots", help: SCHEDULE_HELP },
+    { key: "snapshots.expiry", label: "Keep snapshots for", help: "Such as 7d for seven days" },
+  ],
+};
+
 export function VolumeDetail() {
   const [pool, member, name] = useNames();
   const url = urls.volumes.one(pool, name);
@@ -489,6 +500,16 @@ export function VolumeDetail() {
       sections={[{ label: "Backups", path: "backups", element: <BackupsOf kind="volume" name={name} pool={pool} /> }]}
       consequence="All its files and snapshots are deleted."
       below={<Snapshots url={url} noun="volume" name={name} target={target} />}
-    />
+      keysApart
+    >
+      {(value, change) => (
+        <ConfigFields
+          entity="storage-volume"
+          groups={VOLUME}
+          config={value.config}
+          onChange={(config) => change({ config })}
+        />
+      )}
+    </DetailPage>
   );
 }
