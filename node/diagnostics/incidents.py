@@ -134,7 +134,7 @@ def _lost_quorum(facts: Facts, away: Sequence[Absence]) -> Incident:
     sentences = [
         f"{facts.without_quorum} lost the quorum at {in_message(since)}, because it cannot reach {_join(members)}",
         f"Nothing can be changed through {facts.without_quorum}",
-        _sentence(fenced, "is|are", "stopped here, so that no second copy can run"),
+        _sentence(fenced, "has|have", "to stop here, so that no second copy can run"),
         _sentence(elsewhere, "may|may", "be down"),
     ]
     return Incident(members, "no_quorum", to_datetime(since), ". ".join(filter(None, sentences)), fenced + elsewhere)

@@ -377,6 +377,9 @@ def test_risks_show_findings_gaps_and_silent_members(ui: Ui, cluster: Cluster, m
     expect_area("Certificates", "Needs attention")
     expect(ui.page.get_by_text('trusted client "old"')).to_have_count(1)
     assert ui.accessibility_violations() == []
+    ui.button("Acknowledge Certificate expiry").click()
+    ui.see("Acknowledged (1)")
+    expect(ui.page.get_by_role("article", name="Certificates")).not_to_contain_text("Needs attention")
     cluster[2].kill()
     try:
         ui.see("m2 does not respond, and was not checked")

@@ -92,7 +92,7 @@ BETA = Absence("beta", SINCE, [service("db", "down", "beta")])
                     "no_quorum",
                     True,
                     f"gamma lost the quorum at {AT}, because it cannot reach alpha and beta. Nothing can be changed "
-                    "through gamma. web is stopped here, so that no second copy can run. cache and db may be down",
+                    "through gamma. web has to stop here, so that no second copy can run. cache and db may be down",
                 )
             ],
         ),

@@ -134,7 +134,8 @@ def test_status_says_that_its_remedies_are_for_its_remote(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     finding = {"impact": "risk", "members": [], "message": "Lost", "remedy": "Run: lxd-node cluster remove beta"}
-    monkeypatch.setattr(Client, "request", lambda *_: {"findings": [finding], "unchecked": {}, "protection": {}})
+    report = {"findings": [finding | {"is_acknowledged": False, "incident": None}], "unchecked": {}, "protection": {}}
+    monkeypatch.setattr(Client, "request", lambda *_: report)
     lxd_node.main(["status", "far:"], standalone_mode=False)
     assert capsys.readouterr().out.endswith("lxc remote switch far\n")
 
