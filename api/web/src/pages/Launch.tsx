@@ -259,11 +259,13 @@ function Form({ images }: { images: Image[] }) {
 
   let preview: Plan | undefined;
   let command: string;
+  let mistake = "";
   try {
     preview = planOf(draft, source, site, inherited, inheritedKeys);
     command = commandsOf({ ...preview, name: draft.name || "NAME" }, project, isClustered);
   } catch (error) {
-    command = `# ${messageOf(error)}`;
+    mistake = messageOf(error);
+    command = `# ${mistake}`;
   }
   const pools = [pool, ...Object.values({ ...preview?.devices, ...preview?.later }).flatMap((disk) => disk.pool ?? [])];
   const { data: missing, refetch } = useQuery({
@@ -382,6 +384,7 @@ function Form({ images }: { images: Image[] }) {
               ...(preview && !isComplete(source) ? summaryOf(preview, inherited, inheritedKeys) : []),
             ]}
           />
+          {mistake && !request.error && <small>The form is not complete yet: {mistake}.</small>}
         </div>
         {request.error && (
           <Notice kind="bad">

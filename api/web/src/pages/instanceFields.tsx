@@ -214,7 +214,7 @@ export function SupervisionFields({ row, change, workload, inherited }: Supervis
   const policies = [...new Set(["on-failure", "true", "false", initial.restart])].filter(Boolean);
   const usualRestart = inherited[RESTART]
     ? `${describeRestart(inherited[RESTART])} (from profiles)`
-    : "Only if protected, after a crash";
+    : "After a crash, if it is protected";
   const inheritedCheck = describeCheck(inherited);
   const ownCheck = workload === "application" ? "That of the image, if any" : "None";
   const checks: Option[] = [
@@ -229,7 +229,7 @@ export function SupervisionFields({ row, change, workload, inherited }: Supervis
   const required = row.check !== "several";
   return (
     <>
-      <div className="columns">
+      <div className="columns wide-choices">
         <Select
           label="Restart automatically"
           options={[["", usualRestart], ...policies.map((policy): Option => [policy, describeRestart(policy)])]}

@@ -121,7 +121,10 @@ function Protection({ instance, state, choices, mayEdit }: Props) {
       {error && <Notice kind="warn">Its backups and fixed address could not be read: {error.message}</Notice>}
       <Details
         items={[
-          ["Failover", isProtected ? status : isClustered && "Off"],
+          [
+            "Failover",
+            isProtected ? status : isClustered && withNote("Off", `It stays down while ${instance.location} is down`),
+          ],
           ["Replica", failover?.standby && <ReplicaAge status={failover} withStandby />],
           ["Fails over with", failover?.group.join(", ")],
           ["Would not follow", failover?.bound_addresses?.join(". ")],
