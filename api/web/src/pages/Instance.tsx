@@ -30,7 +30,7 @@ import { LatestProgress } from "./Operations";
 import { Snapshots } from "./Snapshots";
 import { BackupsOf } from "./backups";
 import { InstanceFiles } from "./files";
-import { UpdateImage } from "./health";
+import { UpdateImage } from "./imageUpdate";
 import { ChangeProject, Copy, Publish } from "./instanceCopies";
 import { Overview } from "./instanceOverview";
 

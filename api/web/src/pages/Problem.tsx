@@ -14,7 +14,7 @@ import { manualLink } from "../manual";
 import { mayOpen } from "../menu";
 import { AddBackupTarget } from "./backupTargets";
 import { backUp } from "./backups";
-import { UpdateImage } from "./health";
+import { UpdateImage } from "./imageUpdate";
 import { TestChannel } from "./notifications";
 
 const SHUTDOWN_SECONDS = 60;
