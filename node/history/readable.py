@@ -32,6 +32,10 @@ _SENTENCES = {
     "login-deleted": "Ended a login",
     "cluster-token-created": "Created a join token",
     "instance-shutdown": "Shut down instance {}",
+    "cluster-enabled": "Enabled clustering",
+    "instance-failed-over": "Instance {} failed over",
+    "instance-image-update-failed": "Failed to update the image of instance {}",
+    "instance-ready": "Instance {} became ready",
     "instance-healthy": "Instance {} became healthy",
     "instance-unhealthy": "Instance {} became unhealthy",
     "offsite-backup-created": "Created off-site backup {}",
@@ -67,13 +71,20 @@ def _summary(view: View, entry: Entry, changes: list[RecordChange]) -> str:
     if actions in (["network-updated"], ["storage-pool-updated"]):  # The change itself is an earlier entry.
         return f"Finished updating {subject}"
     if actions:
-        return _event(view, entry.events[0], changes) + (f", and {len(actions) - 1} more" if actions[1:] else "")
+        related = f", with {len(actions) - 1} related change{'s' if actions[2:] else ''}" if actions[1:] else ""
+        return _event(view, _main_event(entry.events), changes) + related
     request = _REVERT.sub("", entry.request)
     if subject and _REQUEST.match(request):
         change = next(change for change in changes if _subject(view, change))
         return f"{'Created' if change.before is None else 'Deleted' if change.after is None else 'Updated'} {subject}"
     is_named = not subject or subject.split()[-1] in request.split()
     return request[:1].upper() + request[1:] + ("" if is_named else f" ({subject})")
+
+
+def _main_event(events: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return the first event, or the event of its object's parent: an instance is deleted after its snapshots."""
+    parent = events[0]["source"].partition("?")[0].rsplit("/", 2)[0]
+    return next((event for event in events if event["source"].partition("?")[0] == parent != "/1.0"), events[0])
 
 
 def _event(view: View, event: dict[str, Any], changes: list[RecordChange]) -> str:

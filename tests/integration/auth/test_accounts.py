@@ -94,6 +94,14 @@ def test_account_follows_its_roles(cluster: Cluster) -> None:
     assert log_in(cluster[3], "bob") == {"secret": "", "needs_second_factor": True}
     admin = browser_of(log_in(cluster[3], "bob", totp_key=TOTP_KEY, code=totp_code()))
     assert user_of(viewer, cluster[3]) == "", "its password alone has opened that session"
+    for method, path, request in (
+        ("POST", "/1.0/cluster/members", {"server_name": "evil"}),
+        ("POST", "/1.0/certificates", {"name": "evil", "type": "client", "token": True}),
+        ("POST", "/1.0/auth/identities/tls", {"name": "evil", "token": True}),
+        ("GET", "/internal/cluster/backup", None),
+    ):
+        with pytest.raises(ApiError, match="needs a fresh code"):
+            admin.call(cluster[3], method, path, request)
     admin.call(cluster[3], "POST", "/1.0/logins/current/confirm", {"code": totp_code(steps_ahead=1)})
     token = admin.call(cluster[3], "POST", INVITATIONS, {"name": "eve", "role": "viewer"})["path"].partition("=")[2]
 

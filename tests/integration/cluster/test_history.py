@@ -56,8 +56,13 @@ def test_table_has_each_action_once_in_words(cluster: Cluster) -> None:
 
     before = newest(cluster[1])
     cluster[1].post("/1.0/instances?target=m1", {"name": "once", "source": {"type": "none"}})
+    cluster[1].post("/1.0/instances/once/snapshots", {"name": "first"})
     cluster[1].delete("/1.0/instances/once")
-    assert actions() == ["Created instance once", "Deleted instance once"]
+    assert actions() == [
+        "Created instance once",
+        "Created instance snapshot once/first",
+        '"Deleted instance once, with 1 related change"',
+    ]
     assert "Create instance once" in actions("--all")
 
 

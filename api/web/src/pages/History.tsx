@@ -14,7 +14,11 @@ import "./history.css";
 const PAGE = 50;
 
 /** The authors that have no name, by their kind. All others are parts of the cluster. */
-const UNNAMED: Record<string, string> = { password: "An account", oidc: "A user of single sign-on" };
+const UNNAMED: Record<string, string> = {
+  password: "An account",
+  oidc: "A user of single sign-on",
+  certificate: "A certificate",
+};
 const CLIENT = /^(unix|certificate|ca|login|oidc|password):/;
 
 /** Return who is behind a change or a login. `members` has the names of the cluster's members by their IDs. */

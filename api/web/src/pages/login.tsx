@@ -126,7 +126,7 @@ export function LogIn({ server, firstError }: { server: Server; firstError: stri
             <NewSecondFactor name={enrolling} />
           </>
         ) : (
-          <Input label="Code" help="If you have a second factor: from your app, or a recovery code" {...CODE} />
+          <Input label="Code" help="From your app, if you have one, or a recovery code" {...CODE} />
         )}
       </Form>
       <footer className="muted">
