@@ -117,7 +117,8 @@ def invite_viewer(ui: Ui, browser: Browser, member: Daemon) -> Ui:
     viewer.load("/")
     viewer.fill({"Name": "vera", "Password": accounts.PASSWORD})
     viewer.button("Log in").click()
-    viewer.see(f"vera on {member.name}")
+    viewer.see_user("vera")
+    viewer.see(f"Served by {member.name}")
     return viewer
 
 
