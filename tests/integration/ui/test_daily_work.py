@@ -174,7 +174,7 @@ def test_list_charts_and_project_show_usage(ui: Ui, member: Daemon, cluster_fing
     config = {"healthcheck.command": "true", "healthcheck.interval": "1"}
     create(member, "default", "web", cluster_fingerprint, "m2", config=config, start=True)
     ui.go("/instances")
-    row = re.compile(r"RunningHealthym2Container10\.95\.0\.[\d.]+%[\d.]+ [KM]iB")
+    row = re.compile(r"RunningHealthym2ContainerOnly internal: 10\.95\.0\.[\d.]+%[\d.]+ [KM]iB")
     expect(ui.page.get_by_role("row", name="web")).to_contain_text(row)
     assert ui.accessibility_violations() == []
     within(60, "there is a history", lambda: len(samples(member, "/1.0/instances/web")) > 5)

@@ -99,7 +99,7 @@ function Loaded({ name, instances }: { name: string; instances: Instance[] }) {
       <Tabs base={path`/stacks/${name}`} tabs={tabs} />
       <Routes>
         <Route index element={overview} />
-        <Route path="logs" element={<LogView instances={instances} />} />
+        <Route path="logs" element={readable.length > 0 && <LogView instances={readable} />} />
         <Route path="backups" element={<BackupsOf kind="stack" name={name} />} />
       </Routes>
     </Page>
