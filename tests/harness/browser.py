@@ -163,7 +163,7 @@ class Ui:
                 field.fill(value)
 
     def confirm(self, button: str, fields: dict[str, str] | None = None, menu: str = "") -> str:
-        """Click a button or an item of `menu`, submit its dialog, wait for the success, and return the dialog's title."""
+        """Click a button or an item of `menu`, submit its dialog, wait for the success, and return its title."""
         if menu:
             self.choose(button, menu)
         else:
