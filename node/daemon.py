@@ -40,6 +40,7 @@ from lxdnode.node.cluster_admin.orphans import Orphans
 from lxdnode.node.cluster_admin.raft_supervisor import RaftSupervisor
 from lxdnode.node.cluster_admin.recovery import Recovery
 from lxdnode.node.cluster_admin.resource_hooks import ResourceManagers
+from lxdnode.node.diagnostics import incidents
 from lxdnode.node.diagnostics.findings import RunningDaemon
 from lxdnode.node.diagnostics.warnings import Warnings
 from lxdnode.node.errors import NodeError, Unavailable, first_exception
@@ -239,7 +240,7 @@ class _Daemon:
         instances = InstanceManager(node, storage, networks, images, downloads, instance_drivers)
         resources = ResourceManagers(instances, images, storage, networks)
         configuration, endpoints = Configuration(node, listener, storage.daemon_storage), Endpoints(node, listener)
-        notifier = Notifier(node)
+        notifier = Notifier(node, partial(incidents.quorum_story, node))
         recovery = Recovery(node, sessions, resources)
         offsite = Offsite(node, storage, networks, instances, images, recovery)
         external_addresses = ExternalAddresses(node, instances.lease)

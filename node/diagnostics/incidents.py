@@ -214,6 +214,12 @@ async def current(node: Node, view: View, own: int) -> list[Incident]:
     return tell(await _observe(node, view, own))
 
 
+async def quorum_story(node: Node) -> str:
+    """Return the story of this member's loss of the quorum, or "" if it misses no voter."""
+    found = await current(node, node.store.view(), node.member)
+    return next((incident.story for incident in found if incident.phase == "no_quorum"), "")
+
+
 async def _observe(node: Node, view: View, own: int) -> Facts:
     now = time.time()
     ages = node.log.liveness()

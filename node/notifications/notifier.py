@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
@@ -57,13 +57,13 @@ class Observation(msgspec.Struct):
 
 
 class Notifier:
-    """This member's part in notifications. Without a channel, it does nothing."""
+    """This member's part in notifications. Without a channel, it does nothing. See `QuorumReporter` for the story."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, quorum_story: Callable[[], Awaitable[str]]) -> None:
         self._node = node
         self._started_at = trio.current_time()
         self.sender = Sender(node)
-        self.quorum = QuorumReporter(node, self.sender)
+        self.quorum = QuorumReporter(node, self.sender, quorum_story)
         self._leading: Dispatcher | None = None
         self._leading_since = math.inf
         self._latest: Observation | None = None

@@ -4,6 +4,7 @@ Nothing can be committed meanwhile, so the members ask each other who speaks, an
 """
 
 import time
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 import msgspec
@@ -42,9 +43,14 @@ class Stance(msgspec.Struct):
 
 
 class QuorumReporter:
-    """Decides whether this member reports a loss of quorum. `dispatcher` sends the messages."""
+    """Decides whether this member reports a loss of quorum. `dispatcher` sends the messages.
 
-    def __init__(self, node: Node, sender: Sender) -> None:
+    Args:
+        story: Returns what the loss of the quorum means for the services, or "" if no member is missing.
+    """
+
+    def __init__(self, node: Node, sender: Sender, story: Callable[[], Awaitable[str]]) -> None:
+        self._story = story
         self._node = node
         self._ask_at: float | None = None
         file = LocalState(node.directory / "notifications")
@@ -74,7 +80,7 @@ class QuorumReporter:
             others = await self._ask_others()
             self._ask_at = trio.current_time() + _ASK_INTERVAL
             if not self.stance().has_quorum and not any(self._takes_precedence(*other) for other in others.items()):
-                self._record([self._problem({self._node.member, *others})])
+                self._record([await self._problem({self._node.member, *others})])
 
     def _takes_precedence(self, member: int, stance: Stance) -> bool:
         # If another member has quorum, only this one is cut off, and the leader reports that.
@@ -98,7 +104,7 @@ class QuorumReporter:
                         nursery.start_soon(ask, member.number)
         return stances
 
-    def _problem(self, reached: set[int]) -> Problem:
+    async def _problem(self, reached: set[int]) -> Problem:
         view = self._node.store.view()
         missing = ", ".join(member.name for member in members(view) if member.number not in reached)
         side = ", ".join(name_of(view, number) for number in sorted(reached))
@@ -106,7 +112,7 @@ class QuorumReporter:
         return Problem(
             type=NO_QUORUM,
             severity="high",
-            message=f"There is no quorum on {side}, so nothing can be changed there. {cause}",
+            message=await self._story() or f"There is no quorum on {side}, so nothing can be changed there. {cause}",
             remedy=NO_QUORUM_REMEDY,
         )
 

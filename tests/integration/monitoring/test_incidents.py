@@ -60,8 +60,6 @@ def test_power_cut_is_one_incident_with_one_notification(cluster: Cluster, tmp_p
         assert item["message"] == story
         printed = api.command("status", check=False)
         assert printed.returncode == 4 and printed.stdout.startswith(b"DOWN\n  m1 failed at ")
-        print(printed.stdout.decode())
-        import json
 
         def acknowledge() -> bool:
             findings = api.get("/1.0/health-checks")["findings"]

@@ -258,7 +258,7 @@ def test_last_member_reports_the_lost_quorum_once_across_its_restart(cluster: Cl
     try:
         [lost] = remote.wait("quorum", NO_QUORUM)
         assert (lost["sender"], lost["severity"]) == ("m3", "high")
-        assert lost["message"].endswith("No response from m1, m2")
+        assert lost["message"].startswith("m3 lost the quorum at ") and "cannot reach m1 and m2" in lost["message"]
         assert cluster[3].post(f"{CHANNELS}/quorum/test", {}) == {"location": "m3"}
         ledger = cluster[3].directory / "notifications/ledger/quorum"
         within(30, "the delivery is recorded", lambda: b"sent_at" in ledger.read_bytes())
@@ -297,7 +297,7 @@ def test_one_member_of_a_partition_speaks(directory: Path) -> None:
     finally:
         five.stop()
     assert [(one["status"], one["sender"]) for one in items] == [("firing", "m4"), ("resolved", "m4")]
-    assert "no quorum on m4, m5" in items[0]["message"]
+    assert "cannot reach m1, m2 and m3. Nothing can be changed through m4" in items[0]["message"]
     assert {one["entity_url"][-2:] for one in offline} == {"m4", "m5"}
 
 
