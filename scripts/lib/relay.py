@@ -1,6 +1,6 @@
 """Relay the connections of an inherited listening socket: `python -m scripts.lib.relay DESCRIPTOR HOST PORT`.
 
-The demo runs this in a network namespace of its cluster with a socket of the host, so that a browser reaches the member.
+The demo runs this in a namespace of its cluster with a socket of the host, so that a browser reaches the member.
 """
 
 import socket

@@ -22,7 +22,10 @@ from tests.harness.tutorial import NETWORK, SERVERS, Tutorial
 _INSTANCES = {"web": ("m1", "Public website"), "db": ("m2", "Orders database"), "cache": ("m3", "Session cache")}
 _PROTECTED = ("web", "db")
 _MORE_INSTANCES = """
-    lxc launch distros:debian/12 db --target alpha
+    lxc launch distros:debian/12 shop-db --target alpha -c stack.name=shop
+    lxc launch distros:debian/12 shop-web -c stack.name=shop
+    lxd-node protect shop-web --address 192.0.2.101
+    lxc launch distros:debian/12 db --target gamma
     lxd-node protect db
     lxc launch distros:debian/12 cache --target gamma
     lxd-node backup run cache
@@ -35,10 +38,13 @@ def _populate(member: Daemon) -> None:
         config = {"limits.memory": "512MiB", "cluster.failover": str(name in _PROTECTED).lower()}
         body = {"name": name, "description": description, "config": config, "start": True}
         member.post(f"/1.0/instances?target={target}", {**body, "source": {"type": "image", "alias": "bb"}})
+    for name in ("shop-db", "shop-web"):
+        body = {"name": name, "config": {"stack.name": "shop", "cluster.failover": "true"}, "start": True}
+        member.post("/1.0/instances?target=m3", {**body, "source": {"type": "image", "alias": "bb"}})
     member.post("/1.0/instances/web/snapshots", {"name": "before-upgrade"})
     member.post("/1.0/storage-pools/default/volumes/custom", {"name": "uploads"})
     Client.generate(member.directory.with_name("terraform")).trust([member], ["default"])
-    for name in _PROTECTED:
+    for name in (*_PROTECTED, "shop-db", "shop-web"):
         failover.wait_protected(member, name)
     for warning in member.get("/1.0/warnings"):  # They describe this host, and would fill the picture.
         member.delete(warning)
@@ -57,6 +63,20 @@ def take_all(ui: Ui, paths: list[str], directory: Path) -> None:
             for theme in THEMES:
                 ui.page.emulate_media(color_scheme=theme)
                 ui.page.screenshot(path=directory / f"{size[0]}-{theme}-{number:02}{name}.png", full_page=True)
+
+
+def _take_healthy_and_failed(ui: Ui, cluster: Cluster, directory: Path) -> None:
+    """Save all pages of the healthy cluster and after a power cut of m3, and Home after one of the browser's member."""
+    paths = page_paths(cluster[1], "web", "uploads")
+    take_all(ui, paths, directory / "healthy")
+    cluster.switch.cut(3)
+    failover.power_off(cluster[3])
+    failover.wait_running(cluster[1], "shop-web", not_on=cluster[3])
+    take_all(ui, [*paths, "/instances/cache", "/cluster/m3"], directory / "incident")
+    ui.go("/home")
+    cluster.switch.cut(1)
+    ui.see("Not connected")
+    take_all(ui, ["/home"], directory / "disconnected")
 
 
 def _save_for_manual(ui: Ui, name: str, height: int) -> None:
@@ -82,9 +102,9 @@ def _take_for_manual(ui: Ui, tutorial: Tutorial, alpha: Daemon) -> None:
         alpha.patch(f"/1.0/instances/{name}", {"description": description})
     ui.load("/home")
     ui.button("Hide").click()
-    expect(ui.page.get_by_text("Protected", exact=True)).to_have_count(len(_PROTECTED))
-    _save_for_manual(ui, "home", 640)
-    tutorial.run("alpha", "lxc delete --force db cache; lxd-node trash empty --yes")
+    expect(ui.page.get_by_text("Protected", exact=True)).to_have_count(len(_PROTECTED) + 1)  # And the stack.
+    _save_for_manual(ui, "home", 800)
+    tutorial.run("alpha", "lxc delete --force db cache shop-db shop-web; lxd-node trash empty --yes")
 
     tutorial.follow("Move it", "Bring the server back")
     failover.wait_protected(alpha, "web", 120)
@@ -122,9 +142,9 @@ def main() -> None:
                 _take_for_manual(_log_in(browser, cluster[1]), tutorial, cluster[1])
         else:
             image = unified(assemble(find_busybox()))
-            with failover.failover_cluster(cluster, image, 60), chromium(cluster) as browser:
+            with failover.failover_cluster(cluster, image, 30), chromium(cluster) as browser:
                 _populate(cluster[1])
-                take_all(_log_in(browser, cluster[1]), page_paths(cluster[1], "web", "uploads"), Path(sys.argv[1]))
+                _take_healthy_and_failed(_log_in(browser, cluster[1]), cluster, Path(sys.argv[1]))
 
 
 if __name__ == "__main__":
