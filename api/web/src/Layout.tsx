@@ -1,6 +1,6 @@
 /** The frame around all pages, and the table of their paths. */
 
-import { CircleHelp, LogOut, Menu as MenuIcon, Monitor, Moon, Sun, UserRound, X } from "lucide-react";
+import { CircleHelp, LogOut, Menu as MenuIcon, Monitor, Moon, SearchX, Sun, UserRound, X } from "lucide-react";
 import { Component, type ReactNode, Suspense, lazy, useEffect, useState } from "react";
 import { Link, Navigate, Route, Routes, useLocation, useNavigate } from "react-router-dom";
 import { call, path, query } from "./api/client";
@@ -105,7 +105,11 @@ const ROUTES: Record<string, ReactNode> = {
   ),
   "*": (
     <Page title="Not found">
-      <Empty title="There is no such page" />
+      <Empty title="There is no such page" icon={SearchX}>
+        <p>
+          Check the address, or <Link to="/">go to the start page</Link>.
+        </p>
+      </Empty>
     </Page>
   ),
 };

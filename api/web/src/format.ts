@@ -32,7 +32,7 @@ export function ago(seconds: number): string {
 
 /** Say how old an estimate of disk usage is, as a suffix for the figure. A present value has no time. */
 export function estimateAge(measuredAt: string | null | undefined): string {
-  return measuredAt ? ` (${duration((Date.now() - Date.parse(measuredAt)) / 1000)} ago)` : "";
+  return measuredAt ? ` (${ago((Date.now() - Date.parse(measuredAt)) / 1000)})` : "";
 }
 
 const UNITS: Record<string, string> = {

@@ -298,7 +298,8 @@ def test_home_shows_all_projects_and_remedies_a_finding(ui: Ui, member: Daemon, 
     with temporary_project(member, "shop", {"features.profiles": "false", "features.images": "false"}):
         config = {"healthcheck.command": "false", "healthcheck.interval": "1", "healthcheck.start_period": "0"}
         create(member, "shop", "till", cluster_fingerprint, "m2", config=config, start=True)
-        expect(ui.page.get_by_role("row", name="till")).to_contain_text("shopUnhealthym2OffNever")
+        row = ui.page.get_by_role("row", name="till")
+        expect(row).to_contain_text("shopUnhealthyNo published portm2OffProtectNever")
         expect(ui.page.get_by_role("article", name="m2")).to_contain_text("1 of 1 instance running")
         expect(ui.link("Instance is unhealthy")).to_have_attribute("href", "/ui/instances/till?project=shop")
         assert ui.accessibility_violations() == []

@@ -91,7 +91,7 @@ const AFFECTED: Record<string, string[]> = {
   "trash-": [urls.trash.all],
   "backup-": urls.OF_OFFSITE_BACKUPS,
   "offsite-": urls.OF_OFFSITE_BACKUPS,
-  "warning-": [urls.warnings.all, urls.server.healthChecks],
+  "warning-": [urls.server.healthChecks],
 };
 /** The events after which the health checks may find something else. Each reading makes all members run them. */
 const CHANGES_HEALTH =

@@ -104,15 +104,6 @@ export interface Health {
   offline: string[];
 }
 
-export interface Warning {
-  uuid: string;
-  type: string;
-  status: string;
-  severity: string;
-  location: string;
-  last_message: string;
-}
-
 export interface Operation {
   id: string;
   class: string;

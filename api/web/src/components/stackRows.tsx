@@ -22,7 +22,7 @@ export function StackName({ rows }: { rows: Row[] }) {
   return (
     <>
       <Link to={stackLink(rows[0])}>{rows[0].stack}</Link>
-      <small className="subtitle">Stack of {format.count(rows.length, "service")}</small>
+      <small className="subtitle stack-size">Stack of {format.count(rows.length, "service")}</small>
     </>
   );
 }

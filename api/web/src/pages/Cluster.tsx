@@ -1,22 +1,23 @@
-import { ArrowRightLeft, BellOff, CircleCheck, Network, Plus, Settings, ShieldOff, Trash2 } from "lucide-react";
+import { ArrowRightLeft, Network, Plus, Settings, ShieldOff, Trash2 } from "lucide-react";
 import { type ReactNode, useEffect, useState } from "react";
 import { Link, useNavigate } from "react-router-dom";
 import { call, path, query, start } from "../api/client";
 import { useApi, useLive } from "../api/live";
-import type { Config, FailoverStatus, Member, MemberRemoval, Operation, Server, Warning } from "../api/types";
+import type { Config, FailoverStatus, Member, MemberRemoval, Operation, Server } from "../api/types";
 import * as urls from "../api/urls";
 import { MemberCard, USAGE_SECONDS, useMemberStatus } from "../components/MemberCard";
 import { Menu, Trigger } from "../components/Menu";
 import { Table } from "../components/Table";
 import { UsageCharts } from "../components/UsageCharts";
-import { Action, DialogAction, type Values } from "../components/actions";
-import { Badge, Check, Copyable, Empty, Input, Load, Notice, Page, Section, Select } from "../components/basics";
+import { DialogAction, type Values } from "../components/actions";
+import { Ago, Badge, Check, Copyable, Empty, Input, Load, Notice, Page, Section, Select } from "../components/basics";
 import { BY_STACK, StackName } from "../components/stackRows";
 import { useScope } from "../context";
 import * as format from "../format";
 import { memberAddresses, remainingRedundancy } from "../provision";
-import { worstOf } from "../states";
+import { type Tone, worstOf } from "../states";
 import { DivergedData, describeCopy } from "./DivergedData";
+import { Problems } from "./Problems";
 import { Evacuate, Maintenance } from "./evacuation";
 import { ExternalAddresses } from "./listeners";
 import "./provisioning.css";
@@ -32,12 +33,25 @@ export function Cluster() {
       title={isClustered ? "Cluster" : "Server"}
       actions={isAdmin && (isClustered ? <AddMember /> : <EnableClustering />)}
     >
+      {onServer("can_view_warnings") && <Problems />}
       {isClustered && (
         <dl className="grid figures">
-          <Figure label="Members online" value={online && `${online.length} of ${members.data!.length}`} />
+          <Figure
+            label="Members online"
+            value={online && `${online.length} of ${members.data!.length}`}
+            tone={online?.length === members.data?.length ? undefined : "bad"}
+          />
           <Figure label="Leader" value={health && (health.leader || "None")} />
-          <Figure label="Quorum" value={health && (health.has_quorum ? "Yes" : "Lost")} />
-          <Figure label="Members that may still fail" value={health && String(health.may_fail)} />
+          <Figure
+            label="Quorum"
+            value={health && (health.has_quorum ? "Yes" : "Lost")}
+            tone={health?.has_quorum === false ? "bad" : undefined}
+          />
+          <Figure
+            label="Members that may still fail"
+            value={health && String(health.may_fail)}
+            tone={health?.may_fail === 0 ? "warn" : undefined}
+          />
         </dl>
       )}
       {onServer("can_view_resources") && (
@@ -60,7 +74,6 @@ export function Cluster() {
         </Section>
       )}
       {!isClustered && members.data && <MemberCharts name={members.data[0].server_name} />}
-      {onServer("can_view_warnings") && <Warnings />}
       {isClustered && onServer("can_view_resources") && <Failover />}
       <DivergedData />
       {isClustered && onServer("can_view_resources") && <ExternalAddresses />}
@@ -76,11 +89,11 @@ export function MemberCharts({ name }: { name: string }) {
   );
 }
 
-function Figure({ label, value }: { label: string; value?: string }) {
+function Figure({ label, value, tone }: { label: string; value?: string; tone?: Tone }) {
   return (
     <div className="card">
       <dt>{label}</dt>
-      <dd>{value ?? "…"}</dd>
+      <dd className={tone}>{value ?? "…"}</dd>
     </div>
   );
 }
@@ -266,55 +279,6 @@ export function MemberActions({ member }: { member: Member }) {
   );
 }
 
-function Warnings() {
-  const { isClustered, isAdmin } = useScope();
-  return (
-    <Section title="Warnings">
-      <Load from={useApi<Warning[]>(urls.warnings.expanded)}>
-        {(warnings) => (
-          <Table
-            label="warnings"
-            rows={warnings.filter((warning) => warning.status !== "resolved")}
-            id={(row) => row.uuid}
-            empty={
-              <Empty icon={CircleCheck} title="No warnings">
-                A problem that lasts appears here.
-              </Empty>
-            }
-            columns={[
-              {
-                title: "Severity",
-                render: (row) => <Badge>{row.status === "new" ? row.severity : "acknowledged"}</Badge>,
-                minor: true,
-              },
-              ...(isClustered ? [{ title: "Member", text: (row: Warning) => row.location, minor: true }] : []),
-              {
-                title: "Problem and remedy",
-                render: (row) => (
-                  <>
-                    <strong>{row.type}</strong>
-                    <div className="muted">{row.last_message}</div>
-                  </>
-                ),
-              },
-            ]}
-            actions={(row) =>
-              isAdmin &&
-              row.status === "new" && (
-                <Action
-                  label="Acknowledge"
-                  icon={BellOff}
-                  run={() => call("PUT", urls.warnings.one(row.uuid), { status: "acknowledged" })}
-                />
-              )
-            }
-          />
-        )}
-      </Load>
-    </Section>
-  );
-}
-
 /** The age of a replica, counted on from the server's figure because this browser's clock may be wrong. */
 export function ReplicaAge({ status, withStandby }: { status: FailoverStatus; withStandby?: boolean }) {
   const [elapsed, setElapsed] = useState(0);
@@ -329,10 +293,17 @@ export function ReplicaAge({ status, withStandby }: { status: FailoverStatus; wi
 }
 
 /** When and why an instance last failed over, and what that cost. */
-export function lastFailover({ last_failover: last }: FailoverStatus): string {
-  if (!last) return "";
+export function lastFailover({ last_failover: last }: FailoverStatus): ReactNode {
+  if (!last) return null;
   const loss = last.lost_since ? `Any writes after ${format.time(last.lost_since)} are missing` : "No data was lost";
-  return `${format.time(last.at)} from ${last.source}: ${last.reason}. ${loss}`;
+  return (
+    <div className="last-failover">
+      From {last.source}, <Ago time={last.at} />
+      <small className="subtitle">
+        Cause: {last.reason}. {loss}.
+      </small>
+    </div>
+  );
 }
 
 function ForceFailover({ status }: { status: FailoverStatus }) {
@@ -390,7 +361,7 @@ function FailoverState({ status }: { status: FailoverStatus }) {
       <small className="subtitle">{status.message}</small>
       {status.bound_addresses?.map((text) => (
         <small key={text} className="subtitle">
-          Would not follow it: {text}
+          A failover would lose {text}
         </small>
       ))}
     </>
@@ -436,7 +407,18 @@ function Failover() {
               },
               column("Status", (row) => <FailoverState status={row} />, false),
               column("Member", (row) => row.location),
-              column("Replica", (row) => row.standby && <ReplicaAge status={row} withStandby />),
+              column(
+                "Replica",
+                (row) =>
+                  row.standby && (
+                    <>
+                      <span className="figure">
+                        <ReplicaAge status={row} />
+                      </span>
+                      <small className="subtitle">On {row.standby}</small>
+                    </>
+                  ),
+              ),
               column("Last failover", (row) => lastFailover(row) || <span className="muted">Never</span>),
             ]}
             actions={(row) => !row.stack && menu(row)}

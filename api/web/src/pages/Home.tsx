@@ -1,6 +1,7 @@
 /** The start page: what is wrong, the members with their load, the services of all projects, and what is left to set up. */
 
 import { Box, Plus } from "lucide-react";
+import type { ReactNode } from "react";
 import { Link } from "react-router-dom";
 import { path, query } from "../api/client";
 import { useApi, useApis, useLive } from "../api/live";
@@ -147,20 +148,31 @@ function Services({ instances }: { instances: Instance[] }) {
   const details = (row: Instance, text: string) => (
     <small className="subtitle">{[hasProjects && row.project, text].filter(Boolean).join(" · ")}</small>
   );
-  const showFailover = (status: string) => (status ? <Badge>{status}</Badge> : <span className="muted">Off</span>);
   const protect = (row: Instance) =>
     !wantsFailover(row) && (
       <InProject project={row.project}>
         <Protect instance={row} />
       </InProject>
     );
+  // The button shares the cell, because a phone has no room for another column.
+  const showFailover = (status: string, button: ReactNode) => (
+    <div className="row failover">
+      {status ? <Badge>{status}</Badge> : <span className="muted">Off</span>}
+      {button}
+    </div>
+  );
+  const showEndpoints = (rows: Instance[]) => {
+    const endpoints = rows.flatMap((row) => row.endpoints ?? []);
+    if (endpoints.length) return <Endpoints instance={{ endpoints }} limit={MAX_ENDPOINTS} brief />;
+    return <span className="muted">{rows.every(isActive) ? "No published port" : "–"}</span>;
+  };
   const clusterColumns: Column<Instance>[] = [
     { title: "Member", text: (row) => row.location, summary: ([row]) => row.location, minor: true },
     {
       title: "Failover",
       text: failoverOf,
-      render: (row) => showFailover(failoverOf(row)),
-      summary: ([row]) => showFailover(worstFailover(servicesOf(stackOf(row)).map(failoverOf))),
+      render: (row) => showFailover(failoverOf(row), !row.stack && protect(row)),
+      summary: (rows) => showFailover(worstFailover(servicesOf(rows).map(failoverOf)), protect(servicesOf(rows)[0])),
     },
   ];
   return (
@@ -170,9 +182,13 @@ function Services({ instances }: { instances: Instance[] }) {
       id={idOf}
       searchable
       keywords={(row) => `${row.project} ${row.description}`}
-      nest={{ key: stackKeyOf, name: ([row]) => `stack ${row.stack}`, actions: (rows) => protect(servicesOf(rows)[0]) }}
+      nest={{
+        key: stackKeyOf,
+        name: ([row]) => `stack ${row.stack}`,
+        actions: isClustered ? undefined : (rows) => protect(servicesOf(rows)[0]),
+      }}
       empty={<Empty title="No services yet" icon={Box} />}
-      actions={(row) => !row.stack && protect(row)}
+      actions={isClustered ? undefined : (row) => !row.stack && protect(row)}
       columns={[
         {
           title: "Name",
@@ -186,7 +202,7 @@ function Services({ instances }: { instances: Instance[] }) {
           summary: ([row]) => (
             <>
               <Link to={stackLink(row)}>{row.stack}</Link>
-              {details(row, `Stack of ${format.count(servicesOf(stackOf(row)).length, "instance")}`)}
+              {details(row, `Stack of ${format.count(servicesOf(stackOf(row)).length, "service")}`)}
             </>
           ),
         },
@@ -198,14 +214,8 @@ function Services({ instances }: { instances: Instance[] }) {
         },
         {
           title: "Reached at",
-          render: (row) => <Endpoints instance={row} limit={MAX_ENDPOINTS} brief />,
-          summary: ([row]) => (
-            <Endpoints
-              instance={{ endpoints: stackOf(row).flatMap((instance) => instance.endpoints ?? []) }}
-              limit={MAX_ENDPOINTS}
-              brief
-            />
-          ),
+          render: (row) => showEndpoints([row]),
+          summary: showEndpoints,
           minor: true,
         },
         ...(isClustered ? clusterColumns : []),

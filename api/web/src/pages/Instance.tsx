@@ -150,7 +150,7 @@ function Sections({ instance, url }: Props) {
         ))}
       </nav>
       {tab && tab.views.length > 1 && (
-        <nav className="instance-views" aria-label={tab.title}>
+        <nav className="segments instance-views" aria-label={tab.title}>
           {tab.views.map((view) => (
             <Link key={view[0]} to={to(view)} aria-current={isShown(view) ? "page" : undefined}>
               {view[2]}

@@ -26,8 +26,9 @@ const TITLES: Record<Incident["phase"], (members: string) => string> = {
   returned: (member) => `${member} is back after a failure`,
 };
 const STATES: Record<Affected["outcome"], string> = {
-  down: "Down",
-  stranded: "Down",
+  // Every list of instances has this word for them too.
+  down: "Unreachable",
+  stranded: "Unreachable",
   failing_over: "Failing over",
   recovered: "Running",
   unprotected: "Unprotected",

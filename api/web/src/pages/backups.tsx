@@ -291,11 +291,13 @@ function Status({ isAll = false, only, isStack }: StatusProps) {
           .sort((a, b) => URGENCY.indexOf(a.status) - URGENCY.indexOf(b.status));
         const canRun = (row: BackupSubject) => !paused && row.target !== "" && !row.operation;
         const runnable = rows.filter((row) => mayBackUp(row) && canRun(row) && row.status !== "Excluded");
-        const lacking = new Set(
-          rows
-            .filter((row) => NEEDS_ATTENTION.includes(row.status))
-            .map((row) => row.project + row.location + nameOf(row)),
-        );
+        const lacking = NEEDS_ATTENTION.flatMap((status) => {
+          // An object has a row for each target.
+          const objects = new Set(
+            rows.filter((row) => row.status === status).map((row) => row.project + row.location + nameOf(row)),
+          );
+          return objects.size ? `${status}: ${format.count(objects.size, "object")}` : [];
+        });
         const backUpButton = (row: BackupSubject, subject: string) =>
           mayBackUp(row) && (
             <Action
@@ -327,9 +329,7 @@ function Status({ isAll = false, only, isStack }: StatusProps) {
                     run={() => backUp(runnable)}
                   />
                 )}
-                {lacking.size > 0 && (
-                  <span>Failed, overdue or unscheduled: {format.count(lacking.size, "object")}</span>
-                )}
+                <span className="muted">{lacking.join(" · ")}</span>
               </div>
             )}
             <Table<BackupSubject>
@@ -361,7 +361,7 @@ function Status({ isAll = false, only, isStack }: StatusProps) {
                     ]
                   : []),
                 ...(isAll ? [PROJECT] : []),
-                sharedColumn("Target", (row) => row.target),
+                sharedColumn("Target", (row) => row.target || <span className="muted">None</span>),
                 {
                   title: "Status",
                   render: (row) => <SubjectState row={row} withGroup={!isList || !row.stack} />,
@@ -371,10 +371,17 @@ function Status({ isAll = false, only, isStack }: StatusProps) {
                 },
                 sharedColumn(
                   "Last backup",
-                  (row) => (row.last_backup_at ? <Ago time={row.last_backup_at} /> : "Never"),
+                  (row) =>
+                    row.last_backup_at ? <Ago time={row.last_backup_at} /> : <span className="muted">Never</span>,
                   !!isList,
                 ),
-                sharedColumn("Next", (row) => <Until time={row.next_backup_at} />),
+                sharedColumn("Next", (row) =>
+                  format.time(row.next_backup_at) ? (
+                    <Until time={row.next_backup_at} />
+                  ) : (
+                    <span className="muted">–</span>
+                  ),
+                ),
                 sharedColumn("Tested", (row) =>
                   row.tested_at ? <Ago time={row.tested_at} /> : <span className="muted">Never</span>,
                 ),

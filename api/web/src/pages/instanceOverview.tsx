@@ -49,10 +49,12 @@ export function Overview({ instance }: { instance: Instance }) {
       <InstanceSettings instance={instance} state={state}>
         <About instance={instance} state={state} />
       </InstanceSettings>
-      <UsageCharts
-        url={api(urls.instances["usage-history"](instance.name))}
-        live={isActive(instance) ? readings : undefined}
-      />
+      {instance.status !== "Error" && (
+        <UsageCharts
+          url={api(urls.instances["usage-history"](instance.name))}
+          live={isActive(instance) ? readings : undefined}
+        />
+      )}
     </div>
   );
 }
@@ -99,7 +101,7 @@ function Summary({ instance, state, readings }: Props & { readings: Reading<Inst
   const [rootName, root] = mainDevices(instance.expanded_devices).root;
   const disk = state?.disk?.[rootName];
   const memory = live?.memory;
-  const uptime = live && format.time(live.started_at) && format.duration((now - Date.parse(live.started_at)) / 1000);
+  const uptime = live && format.time(live.started_at) && format.ago((now - Date.parse(live.started_at)) / 1000);
   const internal = addressesOf(live);
   const limitOf = (total = 0, key = "") => (key ? `of ${total > 0 ? format.bytes(total) : showSize(key)}` : "");
   return (
@@ -111,7 +113,7 @@ function Summary({ instance, state, readings }: Props & { readings: Reading<Inst
             <Badge>{statusOf(instance)}</Badge>
             {live?.health && <Badge>{live.health.status}</Badge>}
           </div>
-          {uptime && <small className="subtitle">Started {uptime} ago</small>}
+          {uptime && <small className="subtitle">Started {uptime}</small>}
         </dd>
       </div>
       <div className="address">

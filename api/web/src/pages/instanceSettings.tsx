@@ -127,7 +127,7 @@ function Protection({ instance, state, choices, mayEdit }: Props) {
           ],
           ["Replica", failover?.standby && <ReplicaAge status={failover} withStandby />],
           ["Fails over with", failover?.group.join(", ")],
-          ["Would not follow", failover?.bound_addresses?.join(". ")],
+          ["Left behind by a failover", failover?.bound_addresses?.join(". ")],
           ["Last failover", failover && lastFailover(failover)],
           ["Diverged data", failover?.diverged.map((copy) => `${copy.name}: ${describeCopy(copy)}`).join(". ")],
           ...(now?.addresses ?? []).map((fixed, index): Detail => [

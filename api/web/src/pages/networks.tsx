@@ -3,14 +3,14 @@
 import { ListFilter, MapPin, Plus, Waypoints } from "lucide-react";
 import { useState } from "react";
 import { call, path, query } from "../api/client";
-import { useApi } from "../api/live";
+import { useApi, useLive } from "../api/live";
 import type { Acl, Allocation, Network } from "../api/types";
 import * as urls from "../api/urls";
 import { type ConfigField, ConfigFields } from "../components/ConfigFields";
 import { type RowField, Rows } from "../components/Rows";
 import { Table } from "../components/Table";
 import { DialogAction, type Values } from "../components/actions";
-import { Badge, Check, Empty, Input, Load, Page, Select } from "../components/basics";
+import { Badge, Check, Empty, Input, Load, Notice, Page, Select } from "../components/basics";
 import { useNames, useScope } from "../context";
 import { addressConfig, creationSteps, filled, usableInterfaces } from "../provision";
 import { useMemberChoice } from "./configuration";
@@ -297,8 +297,12 @@ export function AclDetail() {
 const addressOf = (row: Allocation) => row.addresses.replace(/\/(32|128)$/, "");
 
 export function Addresses() {
+  const offline = useLive((live) => live.health)?.offline ?? [];
   return (
     <Page title="Addresses" subtitle="The addresses that networks, instances and forwards use.">
+      {offline.length > 0 && (
+        <Notice kind="warn">The addresses of instances on offline members may be missing: {offline.join(", ")}.</Notice>
+      )}
       <Load from={useApi<Allocation[]>(useScope().api(urls.networks.allocations), LEASE_SECONDS)}>
         {(rows) => (
           <Table

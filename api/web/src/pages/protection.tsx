@@ -91,7 +91,7 @@ const protect = async (instance: Identity, { text, flag }: Values) =>
   reportProtection(instance, await beginProtection(instance, { address: text("address"), for_stack: flag("stack") }));
 
 /** A button with its dialog. The instance may be in another project than the selected one. */
-export function Protect({ instance }: { instance: Identity }) {
+export function Protect({ instance }: { instance: Identity & Pick<Instance, "status"> }) {
   const { name, project } = instance;
   if (!useScope().onInstance("can_edit", name, project)) return null;
   return (
@@ -99,6 +99,7 @@ export function Protect({ instance }: { instance: Identity }) {
       label="Protect"
       icon={ShieldCheck}
       name={`Protect ${name}`}
+      hidden={instance.status === "Error"} // No replica and no backup can be made while its member is offline.
       title={`Protect ${name}`}
       done={`Saved the protection of ${name}`}
       run={(values) => protect(instance, values)}

@@ -10,7 +10,7 @@ import type { Named, Pool, PoolResources, StorageDriver, Volume, VolumeState } f
 import * as urls from "../api/urls";
 import { type ConfigField, ConfigFields } from "../components/ConfigFields";
 import { DialogAction, type Values } from "../components/actions";
-import { Badge, Check, Facts, Input, Meter, Notice, Select } from "../components/basics";
+import { Ago, Badge, Check, Facts, Input, Meter, Notice, Select } from "../components/basics";
 import { useNames, useScope, useTargets } from "../context";
 import * as format from "../format";
 import { EXISTING, OWN, creationSteps, filled, isDisk, poolConfig, preallocation } from "../provision";
@@ -70,11 +70,17 @@ function FullestMember({ pool }: { pool: Pool }) {
 
 function PoolSpace({ pool }: { pool: Pool }) {
   const spaces = usePoolSpace(pool).sort((a, b) => a.member.localeCompare(b.member));
+  const offline = useLive((live) => live.health)?.offline ?? [];
+  const isShared = spaces.some((space) => !space.member);
+  const unknown = isShared ? [] : pool.locations.filter((member) => offline.includes(member));
   return (
     spaces.length > 0 && (
       <div className="grid limits card">
         {spaces.map((space) => (
           <Meter key={space.member} label={space.member ? `Used on ${space.member}` : "Used"} {...space} />
+        ))}
+        {unknown.map((member) => (
+          <Meter key={member} label={`Used on ${member}`} text={`Unknown: ${member} is offline`} />
         ))}
       </div>
     )
@@ -316,7 +322,17 @@ function VolumeUsage({ pool, volume }: VolumeProps) {
     return <span className="muted">Not measured{volume.config.size && `, size ${volume.config.size}`}</span>;
   const { used, total, measured_at } = data.usage;
   const age = format.estimateAge(measured_at);
-  return total ? <Meter label={`Used${age}`} {...share(used, total)} /> : `${format.bytes(used)}${age}, no limit`;
+  if (total) return <Meter label={`Used${age}`} {...share(used, total)} />;
+  return (
+    <>
+      {format.bytes(used)}, no limit
+      {measured_at && (
+        <small className="subtitle">
+          Measured <Ago time={measured_at} />
+        </small>
+      )}
+    </>
+  );
 }
 
 /** The fields for the pool and the member of a volume. A shared pool needs no member. */
