@@ -10,6 +10,7 @@ test.each([
   ["/1.0/networks/lan/forwards/10.0.0.1", "", [], "/networks/lan/forwards/10.0.0.1"],
   ["/1.0/notification-channels/chat", "", [], "/notifications/chat"],
   ["/1.0/trash/1234?project=shop", "", [], "/trash?project=shop"],
+  ["/1.0/auth/identities/password/12ab", "access", [], "/identities/password/12ab"],
   ["", "acme", [], "/settings?search=acme"],
   ["", "lxcfs", ["m1"], "/cluster/m1"],
   ["", "lxcfs", ["m1", "m2"], ""],
@@ -27,7 +28,14 @@ test.each([
   ["diverged_data", "/1.0/diverged-data/shop-diverged-1?project=shop", "open-diverged-data"],
   ["constructor", "", undefined],
 ])("%s of %s has the remedy %s", (code, entity_url, remedy) => {
-  expect(remedyOf({ code, entity_url })).toBe(remedy);
+  expect(remedyOf({ code, entity_url, remedy: "" })).toBe(remedy);
+});
+
+test.each([
+  ["Run: lxc project set shop restricted=true", "restrict"],
+  ["Run: lxc project unset shop restricted.devices.proxy", undefined],
+])("a role that amounts to root, with the advice %j, has the remedy %s", (remedy, button) => {
+  expect(remedyOf({ code: "role_amounts_to_root", entity_url: "/1.0/projects/shop", remedy })).toBe(button);
 });
 
 test("a remedy acts in the object's project, not in the selected one", () => {

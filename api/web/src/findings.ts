@@ -105,6 +105,7 @@ const PAGES: [RegExp, string][] = [
   [/^\/network-acls\/([^/]+)$/, "/acls/$1"],
   [/^\/networks\/[^/]+\/(forwards|load-balancers)\/[^/]+$/, "$&"],
   [/^\/(instances|images|profiles|projects|networks|placement-groups|backup-targets|certificates)\/[^/]+$/, "$&"],
+  [/^\/auth(\/identities\/[^/]+\/[^/]+)$/, "$1"],
   [/^\/trash\/.+$/, "/trash"],
   [/^\/diverged-data\/.+$/, "/cluster"],
 ];
@@ -161,8 +162,10 @@ const REMEDIES = {
   diverged_data: ["open-diverged-data", "diverged-data"],
 } as const;
 
-export function remedyOf({ code, entity_url }: Pick<Finding, "code" | "entity_url">) {
+export function remedyOf({ code, entity_url, remedy: advice }: Pick<Finding, "code" | "entity_url" | "remedy">) {
   if (!Object.hasOwn(REMEDIES, code)) return undefined;
   const [remedy, collection] = REMEDIES[code as keyof typeof REMEDIES];
+  // A project that is restricted already can lead to root in other ways, which that button would not close.
+  if (remedy === "restrict" && !advice.endsWith("restricted=true")) return undefined;
   return collection === objectOf(entity_url).collection ? remedy : undefined;
 }
