@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from typing import NamedTuple, TypeVar
+from weakref import WeakValueDictionary
 
 import msgspec
 import structlog
@@ -87,6 +88,7 @@ class PasswordLogins:
         self._throttle = throttle.Throttle()
         self._hashing = trio.CapacityLimiter(_CONCURRENT_HASHES)
         self._rating = trio.CapacityLimiter(1)
+        self._turns: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
 
     async def log_in(self, name: str, attempt: Attempt) -> tuple[str, Login]:
         """Verify a password and a code.
@@ -136,8 +138,7 @@ class PasswordLogins:
         """
         id = logins.id_of(token)
         name = invited(self._store.view(), token).name
-        await password_strength.check(attempt.password, name, self._rating)
-        password_hash = await self._hash(lambda: accounts.hash_password(attempt.password))
+        password_hash = await self._hash_new_password(name, attempt.password)
         secret = logins.new_secret()
 
         def write(tx: Tx) -> Login:
@@ -162,10 +163,9 @@ class PasswordLogins:
     async def change_password(self, caller: Caller, password: str, code: str, new_password: str) -> None:
         """Replace the password, and end the account's other logins. Raises Invalid if the new password is weak."""
         _id, account, _credentials = self._account_of(caller)
-        await password_strength.check(new_password, account.name, self._rating)
+        password_hash = await self._hash_new_password(account.name, new_password)
         if new_password == password:
             raise Invalid("The new password is the same as the current password. Choose a different password")
-        password_hash = await self._hash(lambda: accounts.hash_password(new_password))
 
         def change(tx: Tx, credentials: Credentials) -> Credentials:
             logins.revoke_others(tx, caller)
@@ -265,6 +265,13 @@ class PasswordLogins:
                 requestor=accounts.author_of(id),
                 request=f"entered a wrong code for {name}",
             )
+
+    async def _hash_new_password(self, name: str, password: str) -> str:
+        """Return the hash of a new password for the account `name`, or raise Invalid if the password is weak."""
+        # This can take a second. The accounts take turns, so that one account's requests cannot hold up all logins.
+        async with self._turns.setdefault(name, trio.Lock()):
+            await password_strength.check(password, name, self._rating)
+            return await self._hash(lambda: accounts.hash_password(password))
 
     async def _is_password(self, password: str, credentials: Credentials) -> bool:
         bounded = password[: password_strength.MAX_LENGTH + 1]

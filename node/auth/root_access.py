@@ -32,6 +32,7 @@ _ESCAPES = (
     "restricted.devices.unix-block",
     "restricted.devices.unix-char",
     "restricted.devices.pci",
+    "restricted.devices.proxy",  # A proxy can connect to the daemon's Unix socket as root.
     _DISK,
 )
 """The restrictions that give control of the host if they are set to `allow`."""

@@ -35,7 +35,7 @@ STEP_DOWN_HEADER = "x-lxd-node-step-down"
 """Header with which the last administrator confirms giving up that role."""
 _TRUST_SETTINGS = frozenset(
     {keys.PASSWORD, keys.TRUST_CA, keys.ORIGIN, keys.SECOND_FACTOR, keys.LOGIN_IDLE, keys.LOGIN_EXPIRY}
-    | {*candid.KEYS, *oidc.TRUST_KEYS}
+    | {keys.METRICS_AUTHENTICATION, *candid.KEYS, *oidc.TRUST_KEYS, oidc.TRUST_EMAIL}
 )
 _ROLE_TABLES = (IDENTITIES.name, GROUPS.name, PROVIDER_GROUPS.name, SETTINGS.name)
 

@@ -1,19 +1,24 @@
 """Attacks on accounts: locking a person out, guessing credentials, and keeping the access of a stolen session."""
 
-from collections.abc import AsyncIterator
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import trio
+import trio.testing
 
 from lxdnode.api.routes import accounts as account_routes
 from lxdnode.api.routes import auth_groups, auth_identities, auth_roles, own_account
 from lxdnode.api.routes import logins as login_routes
-from lxdnode.node.auth import accounts, logins, password_logins, safeguards
+from lxdnode.node.auth import accounts, logins, password_logins, password_strength, safeguards
+from lxdnode.node.auth.identity import Caller, Identity, IdentityKind, Peer
 from lxdnode.node.certificates import tokens
 from lxdnode.node.cluster_admin import restore
+from lxdnode.node.errors import Invalid
 from lxdnode.node.records.auth import CREDENTIALS
 from lxdnode.node.records.certificates import TOKENS, Token
 from lxdnode.node.records.projects import PROJECTS, Project
@@ -176,12 +181,47 @@ async def test_common_password_is_refused(site: ApiMember, password: str) -> Non
     assert await accept(site, token, password=NEW_PASSWORD * 40)
 
 
+@pytest.mark.parametrize("has_accepted", [False, True])
+async def test_many_new_passwords_of_one_account_do_not_delay_another(
+    site: ApiMember, monkeypatch: pytest.MonkeyPatch, has_accepted: bool
+) -> None:
+    service = password_logins.PasswordLogins(site.node.store)
+    attempt = password_logins.Attempt(NEW_PASSWORD, "", "", "", "", "")
+    token = await invite(site, "eve", role="viewer")
+    other_token = await invite(site, "ann", role="viewer")
+    flood: Callable[[], Awaitable[object]] = partial(service.accept, token, attempt)
+    if has_accepted:
+        await accept(site, token)
+        caller = Caller(peer=Peer(kind="tls"), identity=Identity(IdentityKind.PASSWORD, logins.id_of(token)))
+        flood = partial(service.change_password, caller, "", "", NEW_PASSWORD)
+    rated = []
+    may_finish = threading.Event()
+
+    def score(_password: str, name: str) -> int:
+        may_finish.wait(10)
+        rated.append(name)
+        return 0
+
+    async def expect_refusal(request: Callable[[], Awaitable[object]]) -> None:
+        with pytest.raises(Invalid, match="too common"):
+            await request()
+
+    monkeypatch.setattr(password_strength, "_score", score)
+    async with trio.open_nursery() as nursery:
+        for request in [flood] * 4 + [partial(service.accept, other_token, attempt)]:
+            nursery.start_soon(expect_refusal, request)
+            await trio.testing.wait_all_tasks_blocked()
+        may_finish.set()
+    assert rated == ["eve", "ann", "eve", "eve", "eve"]
+
+
 @pytest.mark.parametrize(
     ("config", "is_root"),
     [
         ({}, True),
         ({"restricted": "true", "restricted.containers.privilege": "allow"}, True),
         ({"restricted": "true", "restricted.containers.lowlevel": "allow"}, True),
+        ({"restricted": "true", "restricted.devices.proxy": "allow"}, True),
         ({"restricted": "true", "restricted.devices.disk": "allow"}, True),
         ({"restricted": "true", "restricted.devices.disk": "allow", "restricted.devices.disk.paths": "/srv"}, False),
         ({"restricted": "true", "restricted.snapshots": "allow"}, False),
@@ -218,6 +258,8 @@ async def test_operator_who_can_become_root_is_warned_of_and_needs_a_second_fact
         ),
         ("PATCH", "/1.0", {"config": {"core.trust_password": "open sesame"}}),
         ("PATCH", "/1.0", {"config": {SECOND_FACTOR: "none"}}),
+        ("PATCH", "/1.0", {"config": {TRUST_EMAIL: "true"}}),
+        ("PATCH", "/1.0", {"config": {"core.metrics_authentication": "false"}}),
     ],
 )
 async def test_lasting_access_needs_a_fresh_code(site: ApiMember, method: str, path: str, body: object) -> None:
