@@ -100,6 +100,11 @@ class Absence:
     is_back: bool = False
     has_diverged_data: bool = False
 
+    def explains(self, failover: PastFailover) -> bool:
+        """Return whether a failover from the member is a part of this absence, and not of an earlier one."""
+        is_handover = self.is_planned and not failover.failed_at
+        return failover.at > self.since - (_SHUTDOWN if is_handover else 0)
+
 
 @dataclass(frozen=True)
 class Facts:
@@ -264,8 +269,7 @@ async def _away(node: Node, view: View, absence: Absence, member: Member, left: 
     # Heartbeats are forgotten at a restart, but data that the member has yet to set aside shows that it has not
     # returned since the failover.
     unclaimed = {part.record.container for part in copies.all_parts(view) if not part.is_kept}
-    begin = absence.since - (_SHUTDOWN if absence.is_planned else 0)
-    left = {id: past for id, past in left.items() if past.at > begin or id in unclaimed}
+    left = {id: past for id, past in left.items() if absence.explains(past) or id in unclaimed}
     online = {other.number for other in node.members.online()}
     ends = _diverged_until(view, member.number)
     found = []

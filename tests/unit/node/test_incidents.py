@@ -3,6 +3,7 @@
 import time
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import click
 import msgspec
@@ -12,6 +13,7 @@ from lxdnode.node.cli import status as command
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.incidents import Absence, Affected, Facts, Outcome, tell
 from lxdnode.node.diagnostics.status import ClusterFinding, ClusterStatus, group
+from lxdnode.node.records.failover import PastFailover
 
 AT = "1970-01-01 05:22:00 UTC"
 SINCE = 5 * 3600 + 22 * 60
@@ -100,6 +102,23 @@ BETA = Absence("beta", SINCE, [service("db", "down", "beta")])
 )
 def test_story(facts: Facts, expected: list[tuple[str, bool, str]]) -> None:
     assert [(incident.phase, incident.is_outage, incident.story) for incident in tell(facts)] == expected
+
+
+def past(at: float, failed_at: float = 0.0) -> PastFailover:
+    return Mock(spec=PastFailover, at=at, failed_at=failed_at)
+
+
+@pytest.mark.parametrize(
+    ("is_planned", "failover", "expected"),
+    [
+        pytest.param(False, past(SINCE + 20, failed_at=SINCE), True, id="after the failure"),
+        pytest.param(False, past(SINCE - 20), False, id="a handover before the failure"),
+        pytest.param(True, past(SINCE - 20), True, id="a handover during the shutdown"),
+        pytest.param(True, past(SINCE - 100, failed_at=SINCE - 120), False, id="a reboot after a crash"),
+    ],
+)
+def test_absence_tells_only_of_its_own_failovers(is_planned: bool, failover: PastFailover, expected: bool) -> None:
+    assert alpha(is_planned=is_planned).explains(failover) is expected
 
 
 def finding(type: FindingType, cause: str, **fields: Any) -> ClusterFinding:
