@@ -30,6 +30,8 @@ _MAX_DELAY = 3600.0
 """The longest time in seconds for which a flapping problem must stay away to count as ended."""
 _CALM = 2 * _MAX_DELAY
 """A problem that returns after more seconds than this is not flapping."""
+_REBOOT = 3600.0
+"""Seconds for which a member may stay away before a channel that skips its story is told of the consequences."""
 
 
 def key_of(problem: Problem) -> str:
@@ -175,9 +177,10 @@ class _Rules:
         """Return when news may be sent. A consequence of a member's failure is sent only if it outlasts that."""
         if problem.type == MEMBER_OFFLINE:
             return math.inf if problem.is_provisional else 0.0
-        if problem.cause in self._silent:
-            return math.inf
         story = self._stories.get(problem.cause)
+        if problem.cause in self._silent:
+            is_skipped = story and not story.ended_at and not self._wants(story)
+            return story.started_at + _REBOOT if story and is_skipped else math.inf
         if story is None or story.sent.get(self._id) in (None, RESOLVED):
             return 0.0
         return self._end_at(story) if story.ended_at else math.inf

@@ -155,6 +155,13 @@ def test_incident_is_sent_as_one_story(steps: list[tuple[Any, Any, list[str]]], 
         assert send(ledger, 60 * minute, config, silent) == expected, minute
 
 
+def test_story_below_the_severity_of_a_channel_hides_its_consequences_only_for_a_reboot() -> None:
+    ledger = Ledger()
+    ledger.update(0, [replace(OVERDUE, severity="low"), DIVERGED], 1)
+    assert send(ledger, 600, {"severity": "moderate"}, AWAY) == []
+    assert send(ledger, 4000, {"severity": "moderate"}, AWAY) == ["moderate"]
+
+
 def test_storm_fits_one_message_and_is_forgotten() -> None:
     ledger = Ledger()
     storm = [Problem(type="Orphaned volume", subject=str(n), message="x" * 200) for n in range(2 * MAX_ENDED)]
