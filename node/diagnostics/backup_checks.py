@@ -7,6 +7,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.restic.repository import program
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
+from lxdnode.node.members.db import name_of
 from lxdnode.node.offsite_backups import targets
 from lxdnode.node.offsite_backups.coverage import Coverage
 from lxdnode.node.records.offsite_backups import SCHEDULE, TARGETS, is_paused
@@ -29,18 +30,20 @@ async def check_backups(context: Context) -> list[Finding]:
             groups[coverage.target.name, type].append(coverage)
     findings = list(_targets(view))
     for (target, type), group in groups.items():
-        findings += findings_for(target, type, group)
+        findings += findings_for(view, target, type, group)
     return findings
 
 
-def findings_for(target: str, type: FindingType, affected: Sequence[Coverage]) -> list[Finding]:
+def findings_for(view: View, target: str, type: FindingType, affected: Sequence[Coverage]) -> list[Finding]:
     """Return the findings for the objects that have the same problem on a target, or that lack a target."""
     objects = list({_label(type, coverage): coverage for coverage in affected}.values())
     # Each object is notified by itself, but a target that is down must not cause thousands of warnings.
     separate = objects[:_MAX_NAMED] if target else []
-    findings = [_finding(target, type, [coverage], f"{target}: {_label(type, coverage)}") for coverage in separate]
+    findings = [
+        _finding(view, target, type, [coverage], f"{target}: {_label(type, coverage)}") for coverage in separate
+    ]
     if rest := objects[len(separate) :]:
-        findings.append(_finding(target, type, rest, target))
+        findings.append(_finding(view, target, type, rest, target))
     return findings
 
 
@@ -51,7 +54,7 @@ def _label(type: FindingType, coverage: Coverage) -> str:
     return f"stack {subject.project}/{subject.stack}" if is_whole_stack else subject.label
 
 
-def _finding(target: str, type: FindingType, group: list[Coverage], subject: str) -> Finding:
+def _finding(view: View, target: str, type: FindingType, group: list[Coverage], subject: str) -> Finding:
     labels = [_label(type, coverage) for coverage in group[:_MAX_NAMED]]
     names = ", ".join(labels) + (f" and {len(group) - len(labels)} more" if len(group) > len(labels) else "")
     if not target:
@@ -63,7 +66,9 @@ def _finding(target: str, type: FindingType, group: list[Coverage], subject: str
     else:
         message = f'The backups of {names} on target "{target}" are not up to date. {group[0].message}'
         remedy = f'Fix that cause, and run "lxd-node backup run". {_STATUS}'
-    return Finding(type, "high", message, remedy, subject, targets.target_url(target), cluster_wide=True)
+    member, *others = {coverage.subject.member for coverage in group}
+    cause = name_of(view, member) if type is FindingType.BACKUP_OVERDUE and member and not others else ""
+    return Finding(type, "high", message, remedy, subject, targets.target_url(target), cluster_wide=True, cause=cause)
 
 
 def _targets(view: View) -> Iterator[Finding]:

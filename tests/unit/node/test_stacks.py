@@ -255,8 +255,18 @@ def test_failed_backup_of_a_stack_is_one_finding(type: FindingType, labels: list
     subjects = (
         Subject("instance", name, "default", name, 1, "@daily", stack=stack) for name, stack in stack_of.items()
     )
-    findings = backup_checks.findings_for("vault", type, [Mock(subject=subject) for subject in subjects])
+    findings = backup_checks.findings_for(Mock(), "vault", type, [Mock(subject=subject) for subject in subjects])
     assert [finding.subject for finding in findings] == [f"vault: {label}" for label in labels]
+
+
+@pytest.mark.parametrize(("type", "cause"), [(FindingType.BACKUP_OVERDUE, "m2"), (FindingType.BACKUP_FAILED, "")])
+def test_overdue_backup_belongs_to_the_incident_of_its_member(
+    monkeypatch: pytest.MonkeyPatch, type: FindingType, cause: str
+) -> None:
+    monkeypatch.setattr(backup_checks, "name_of", lambda _view, member: f"m{member}")
+    subject = Subject("instance", "a", "default", "a", 2, "@daily", stack="shop")
+    [finding] = backup_checks.findings_for(Mock(), "vault", type, [Mock(subject=subject)])
+    assert finding.cause == cause
 
 
 def test_table_shows_a_stack_together(capsys: pytest.CaptureFixture[str]) -> None:
