@@ -29,7 +29,7 @@ def logs(directory: str | None, project: str, follow: bool, instance: str) -> No
 def read_output(client: Client, project: str, instance: str, *, follow: bool, tail: int | None = None) -> Iterator[str]:
     """Yield an instance's output in pieces that are safe to print. With `follow`, wait for more and never end.
 
-    If earlier output has stayed on another member, a note on standard error says so.
+    If earlier output was written on another member, a note on standard error says so.
 
     Args:
         tail: Of the output so far, yield only this many of the last lines.
@@ -57,8 +57,8 @@ def _read_from(client: Client, project: str, instance: str, cursor: str, *, foll
             time.sleep(_RETRY_INTERVAL)  # A daemon is restarting.
             continue
         if is_first and (earlier := part["earlier"]):
-            note = f"The output of {instance} before {format_time(earlier['until'])} stayed on {earlier['location']}"
-            click.echo(escape_unprintable(f"{note}, where it ran until then."), err=True)
+            note = f"The output of {instance} before {format_time(earlier['until'])} is not shown"
+            click.echo(escape_unprintable(f"{note}, because it ran on {earlier['location']} until then."), err=True)
         is_first = False
         if not part["output"] and not follow:
             return

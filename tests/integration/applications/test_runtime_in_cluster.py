@@ -72,7 +72,7 @@ def test_snapshot_move_and_backup(cluster: Cluster, cluster_registry: Registry, 
     assert api.command("logs", "mover").stderr == b""
     api.lxc("move", "mover", "--target=m2")
     wait_for_output(api, "mover", "33 run 3.")
-    assert b"stayed on m1, where it ran until then" in api.command("logs", "mover").stderr
+    assert b"is not shown, because it ran on m1 until then" in api.command("logs", "mover").stderr
     assert addresses(api, "mover") == before
 
     api.lxc("config", "device", "remove", "mover", "data")
@@ -166,7 +166,7 @@ def test_ui_follows_the_log_and_shows_the_exit_status(cluster: Cluster, cluster_
         expect(ui.page.locator("dt:text-is('Last exit status') + dd")).to_have_text("143")
         cluster[1].lxc("move", "shown", f"--target={cluster[3].name}")
         ui.follow("Logs")
-        ui.see("stayed on m2, where it ran until then")
+        ui.see("is not shown, because it ran on m2 until then")
 
 
 @pytest.mark.own_cluster
@@ -182,6 +182,6 @@ def test_failover(cluster: Cluster, cluster_registry: Registry) -> None:
     failover.power_off(cluster[3])
     failover.wait_running(api, "survivor", not_on=cluster[3])
     wait_for_output(api, "survivor", "33 run 2.")
-    assert b"stayed on m3" in api.command("logs", "survivor").stderr
+    assert b"because it ran on m3" in api.command("logs", "survivor").stderr
     assert addresses(api, "survivor") == before
     wait_for_name(api, "survivor", "my_app", set(before))

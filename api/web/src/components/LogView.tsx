@@ -106,7 +106,7 @@ export function LogView({ instances, tools }: Props) {
   const moves = selectedFeeds.flatMap(([name, { earlier }]) =>
     earlier
       ? [
-          `The output of ${name} before ${format.time(earlier.until)} stayed on ${earlier.location}, where it ran until then.`,
+          `The output of ${name} before ${format.time(earlier.until)} is not shown, because it ran on ${earlier.location} until then.`,
         ]
       : [],
   );
