@@ -1,7 +1,7 @@
 import { expect, test } from "vitest";
 import type { Config } from "./api/types";
 import { withoutEmpty } from "./instanceConfig";
-import { type Supervision, describeCheck, describeRestart, supervisionKeys, supervisionOf } from "./supervision";
+import { RESTART, type Supervision, changedKeys, describeCheck, describeRestart, supervisionOf } from "./supervision";
 
 const HTTP = { "healthcheck.http": "80/up" };
 const BOTH = { ...HTTP, "healthcheck.tcp": "22" };
@@ -15,8 +15,9 @@ test.each<[Config, Partial<Supervision>, Config, Config]>([
   [HTTP, { check: "off" }, {}, { ...HTTP, healthcheck: "false" }],
   [{ ...HTTP, healthcheck: "false" }, { check: "http" }, {}, HTTP],
   [{}, { check: "http", http: "80/up" }, { healthcheck: "false" }, { ...HTTP, healthcheck: "true" }],
+  [{ healthcheck: "true" }, { restart: "true" }, { healthcheck: "false" }, { healthcheck: "true", [RESTART]: "true" }],
 ])("%j, changed by %j with the profiles' %j, becomes %j", (own, change, inherited, expected) => {
-  const keys = supervisionKeys({ ...supervisionOf(own), ...change }, inherited);
+  const keys = changedKeys(own, { ...supervisionOf(own), ...change }, inherited);
   expect(withoutEmpty({ ...own, ...keys })).toEqual(expected);
 });
 

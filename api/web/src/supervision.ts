@@ -46,6 +46,14 @@ export function supervisionKeys(fields: Supervision, inherited: Config): Config 
   };
 }
 
+/** Return only the keys that the user's edit changes, so that the others stay exactly as they are in `own`. */
+export function changedKeys(own: Config, fields: Supervision, inherited: Config): Config {
+  const before = supervisionKeys(supervisionOf(own), inherited);
+  return Object.fromEntries(
+    Object.entries(supervisionKeys(fields, inherited)).filter(([key, value]) => value !== before[key]),
+  );
+}
+
 /** Describe a value of `boot.autorestart`. */
 export function describeRestart(value: string): string {
   const [policy, limit] = value.split(":");

@@ -239,7 +239,7 @@ function EditSupervision({ instance, choices }: Props) {
       submit="Save"
       title={`Restarts and health check of ${instance.name}`}
       done="Saved"
-      run={(values) => patch(instance, { config: supervision.supervisionKeys(held(values), inherited) })}
+      run={(values) => patch(instance, { config: supervision.changedKeys(instance.config, held(values), inherited) })}
     >
       <Held initial={supervision.supervisionOf(instance.config)}>
         {(row, set) => (
