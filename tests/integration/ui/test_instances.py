@@ -172,8 +172,8 @@ def test_protected_stack_gets_a_fixed_address_that_the_lists_show(ui: Ui, api: D
     }
     create(api, "default", "shop-web", config={"stack.name": "shop"}, devices=devices)
     ui.go("/home")
-    ui.confirm("Protect shop-web")
-    expect(ui.button("Protect shop-web")).to_have_count(0)
+    assert ui.confirm("Protect stack shop") == "Protect stack shop"
+    expect(ui.button("Protect stack shop")).to_have_count(0)
     ui.go("/instances/shop-web")
     fact(ui, "Last backup to far", "OK")
     ui.confirm("Add fixed address", {"Fixed address": address}, menu="Edit protection")

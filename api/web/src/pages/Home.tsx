@@ -151,7 +151,7 @@ function Services({ instances }: { instances: Instance[] }) {
   const protect = (row: Instance) =>
     !wantsFailover(row) && (
       <InProject project={row.project}>
-        <Protect instance={row} />
+        <Protect instance={row} ofStack={!!row.stack} />
       </InProject>
     );
   // The button shares the cell, because a phone has no room for another column.

@@ -138,7 +138,7 @@ function Protection({ services }: { services: Instance[] }) {
   const mayEdit = services.every(({ name }) => onInstance("can_edit", name));
   const actions = (
     <>
-      {mayEdit && !isProtected && <Protect instance={first} />}
+      {mayEdit && !isProtected && <Protect instance={first} ofStack />}
       {onInstance("can_manage_backups", "*") && now?.backups.some((subject) => subject.target) && (
         <Action
           label="Back up now"
@@ -150,8 +150,8 @@ function Protection({ services }: { services: Instance[] }) {
       )}
       {mayEdit && now && (
         <Menu name="More protection actions">
-          {isProtected && !now.addresses.length && <AddFixedAddress instance={first} now={now} />}
-          {(isProtected || now.addresses.length > 0) && <Unprotect instance={first} now={now} />}
+          {isProtected && !now.addresses.length && <AddFixedAddress instance={first} ofStack now={now} />}
+          {(isProtected || now.addresses.length > 0) && <Unprotect instance={first} ofStack now={now} />}
         </Menu>
       )}
     </>

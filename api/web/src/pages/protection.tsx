@@ -18,6 +18,14 @@ import "./instance.css";
 
 type Identity = Pick<Instance, "name" | "project">;
 
+/** The instance that a request names. With `ofStack`, the dialog speaks of its whole stack. */
+interface Props {
+  instance: Identity & Pick<Instance, "stack" | "status">;
+  ofStack?: boolean;
+}
+
+const subjectOf = ({ instance, ofStack }: Props) => (ofStack ? `stack ${instance.stack}` : instance.name);
+
 const RECOMMENDED_THRESHOLD = "30";
 
 const read = async <T,>(url: string, project?: string) => (await get<T>(query(url, { project }))).data;
@@ -91,9 +99,9 @@ const protect = async (instance: Identity, { text, flag }: Values) =>
   reportProtection(instance, await beginProtection(instance, { address: text("address"), for_stack: flag("stack") }));
 
 /** A button with its dialog. The instance may be in another project than the selected one. */
-export function Protect({ instance }: { instance: Identity & Pick<Instance, "status"> }) {
-  const { name, project } = instance;
-  if (!useScope().onInstance("can_edit", name, project)) return null;
+export function Protect({ instance, ofStack }: Props) {
+  const name = subjectOf({ instance, ofStack });
+  if (!useScope().onInstance("can_edit", instance.name, instance.project)) return null;
   return (
     <DialogAction
       label="Protect"
@@ -104,28 +112,29 @@ export function Protect({ instance }: { instance: Identity & Pick<Instance, "sta
       done={`Saved the protection of ${name}`}
       run={(values) => protect(instance, values)}
     >
-      <ProtectFields instance={instance} />
+      <ProtectFields instance={instance} ofStack={ofStack} />
     </DialogAction>
   );
 }
 
-function Others({ name, now }: { name: string; now: GroupProtection }) {
-  const others = now.instances.filter((other) => other !== name).join(", ");
+function Others({ instance, ofStack, now }: Props & { now: GroupProtection }) {
+  if (ofStack) return <p className="names">{now.instances.join(", ")}</p>;
+  const others = now.instances.filter((other) => other !== instance.name).join(", ");
   const tie = now.stack ? `Its stack ${now.stack} is protected as a whole` : `It shares volumes with ${others}`;
   return others && <Notice kind="info">{`${tie}, so this also applies to ${others}.`}</Notice>;
 }
 
-function ProtectFields({ instance }: { instance: Identity }) {
+function ProtectFields({ instance, ofStack }: Props) {
   const mayForward = useScope().may("edit", "networks", instance.project);
   return (
     <Load from={useProtection(instance, "dialog")}>
       {(now) => (
         <>
           <p>
-            {instance.name} starts on another member if its own fails. It is backed up now, and then daily unless it has
-            another schedule.
+            {ofStack ? "The stack" : instance.name} starts on another member if its own fails. It is backed up now, and
+            then daily unless it has another schedule.
           </p>
-          <Others name={instance.name} now={now} />
+          <Others {...{ instance, ofStack, now }} />
           <Problems problems={[...now.missing.failover, ...now.missing.backups]} />
           <FailoverCost />
           {now.addresses.length > 0 && <p>It keeps its fixed address, {now.addresses[0].address}.</p>}
@@ -153,43 +162,48 @@ function AddressFields({ now, required }: { now: GroupProtection; required?: boo
 }
 
 /** Gives a fixed address to an instance that is already protected, by protecting it again. */
-export function AddFixedAddress({ instance, now }: { instance: Identity; now: GroupProtection }) {
+export function AddFixedAddress({ instance, ofStack, now }: Props & { now: GroupProtection }) {
+  const name = subjectOf({ instance, ofStack });
   if (!useScope().may("edit", "networks", instance.project)) return null;
   return (
     <DialogAction
       label="Add fixed address"
       icon={MapPin}
       submit="Add"
-      title={`Add a fixed address to ${instance.name}`}
-      done={`Added the fixed address of ${instance.name}`}
+      title={`Add a fixed address to ${name}`}
+      done={`Added the fixed address of ${name}`}
       run={(values) => protect(instance, values)}
     >
       <AddressFields now={now} required />
       <Problems problems={now.missing.failover} />
       {!now.missing.backups.length && (
-        <p>{instance.name} is also backed up now, and then daily unless it has another schedule.</p>
+        <p>{ofStack ? "The stack" : name} is also backed up now, and then daily unless it has another schedule.</p>
       )}
     </DialogAction>
   );
 }
 
-export function Unprotect({ instance, now }: { instance: Identity; now: GroupProtection }) {
+export function Unprotect({ instance, ofStack, now }: Props & { now: GroupProtection }) {
   const { name, project } = instance;
+  const subject = subjectOf({ instance, ofStack });
   const mayForward = useScope().may("edit", "networks", project);
   const addresses = now.addresses.map((fixed) => fixed.address).join(", ");
   return (
     <DialogAction
       label="Unprotect"
       icon={ShieldOff}
-      name={`Unprotect ${name}`}
-      title={`Unprotect ${name}`}
-      done={`Switched off the failover of ${name}`}
+      name={`Unprotect ${subject}`}
+      title={`Unprotect ${subject}`}
+      done={`Switched off the failover of ${subject}`}
       run={({ flag }) =>
         call("DELETE", query(urls.instances.protection(name), { project, addresses: String(flag("addresses")) }))
       }
     >
-      <p>{name} no longer fails over, and its replica is deleted. Its backups and their schedule are kept.</p>
-      <Others name={name} now={now} />
+      <p>
+        {ofStack ? "The stack" : name} no longer fails over, and its replica is deleted. Its backups and their schedule
+        are kept.
+      </p>
+      <Others {...{ instance, ofStack, now }} />
       {mayForward && addresses && <Check label={`Also delete the fixed address ${addresses}`} name="addresses" />}
     </DialogAction>
   );
