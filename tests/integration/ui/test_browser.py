@@ -495,6 +495,15 @@ def test_stack_is_one_row_and_is_operated_in_order(ui: Ui, cluster: Cluster, clu
     ui.see("0 of 2 running")
     stopped = [request.split("/")[3] for request in ui.requests if request.startswith("PUT")]
     assert list(dict.fromkeys(stopped)) == ["app", "db"]
+
+    ui.go("/instances")
+    ui.field("Select stack shop").check()
+    ui.requests.clear()
+    ui.button("Start").click()
+    expect(rows).to_have_text([re.compile("servicesRunning")])
+    assert [request.split("/")[3] for request in ui.requests if request.startswith("PUT")] == ["db", "app"]
+    ui.follow("shop")
+    ui.confirm("Stop")
     ui.confirm("Move", {"To member": "m3"}, menu="More actions for stack shop")
     ui.follow("m3")
     expect(ui.link("shop")).to_be_visible()

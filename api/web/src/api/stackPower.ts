@@ -55,6 +55,11 @@ async function stop(instance: Instance, force: boolean): Promise<void> {
   }
 }
 
+/** Return a handler that throws an error again, with the name of the instance that it concerns. */
+export const named = (instance: Instance) => (error: unknown) => {
+  throw new Error(`${instance.name}: ${messageOf(error)}`);
+};
+
 /**
  * Start, stop or restart some services of a stack. The first failure ends that, because the next service may need the
  * failed one.
@@ -62,9 +67,6 @@ async function stop(instance: Instance, force: boolean): Promise<void> {
  * @param stack All instances of the stack, which have the conditions of `depends_on`.
  */
 export async function changePower(action: string, services: Instance[], stack: Instance[], force: boolean) {
-  const named = (instance: Instance) => (error: unknown) => {
-    throw new Error(`${instance.name}: ${messageOf(error)}`);
-  };
   if (action !== "start")
     for (const instance of inOrder(services, "stop")) await stop(instance, force).catch(named(instance));
   if (action !== "stop")

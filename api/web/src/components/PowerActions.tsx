@@ -4,12 +4,14 @@ import { Play, RotateCw, Square, Trash2 } from "lucide-react";
 import type { ReactNode } from "react";
 import { call } from "../api/client";
 import { messageOf } from "../api/live";
+import { changePower, named } from "../api/stackPower";
 import type { Instance } from "../api/types";
 import * as urls from "../api/urls";
 import { useScope } from "../context";
 import * as format from "../format";
 import { isActive, isRestarting, isStoppable } from "../instances";
 import { isTrue } from "../rights";
+import { groupBy, stackKeyOf } from "../stacks";
 import { Menu } from "./Menu";
 import { Action, DialogAction, TrashHint } from "./actions";
 import { Check } from "./basics";
@@ -18,15 +20,12 @@ import { Check } from "./basics";
 const CONCURRENCY = 4;
 const SHUTDOWN_SECONDS = 60;
 
-/** Run `work` for all instances, and then fail with every error. */
-async function forEach(instances: Instance[], work: (instance: Instance) => Promise<unknown>): Promise<void> {
-  const queue = [...instances];
+/** Run `work` for all items, and then fail with every error. */
+async function forEach<T>(items: T[], work: (item: T) => Promise<unknown>): Promise<void> {
+  const queue = [...items];
   const errors: string[] = [];
   const worker = async () => {
-    for (let next; (next = queue.shift());) {
-      const { name } = next;
-      await work(next).catch((error) => errors.push(`${name}: ${messageOf(error)}`));
-    }
+    for (let next; (next = queue.shift());) await work(next).catch((error) => errors.push(messageOf(error)));
   };
   await Promise.all(Array.from({ length: CONCURRENCY }, worker));
   if (errors.length) throw new Error(errors.join("\n"));
@@ -50,15 +49,15 @@ interface Props {
   /** Leave out Delete. */
   keeps?: boolean;
   onDeleted?: () => void;
-  /** Starts, stops or restarts the instances, if that must not happen for all of them at once. */
-  carryOut?: (action: string, instances: Instance[], force: boolean) => Promise<unknown>;
+  /** Instances that include the whole stacks of `instances`. With these, each stack starts and stops in its order. */
+  among?: Instance[];
   /** Further items for the menu. */
   children?: ReactNode;
 }
 
 /** Start, restart, stop and delete one or more instances. Each action skips the instances to which it does not apply. */
 export function PowerActions(props: Props) {
-  const { instances, layout = "toolbar", subject, menuName, keeps, onDeleted, children } = props;
+  const { instances, layout = "toolbar", subject, menuName, keeps, onDeleted, among, children } = props;
   const { api, onInstance } = useScope();
   const operable = instances.filter(({ name }) => onInstance("can_update_state", name));
   const deletable = instances.filter(
@@ -75,12 +74,15 @@ export function PowerActions(props: Props) {
   });
   const change = ({ name }: Instance, action: string, force = false) =>
     call("PUT", api(urls.instances.state(name)), { action, force, timeout: SHUTDOWN_SECONDS });
-  const carryOut: NonNullable<Props["carryOut"]> =
-    props.carryOut ??
-    ((action, some, force) =>
-      forEach(some, (instance) =>
-        change(instance, action === "start" && instance.status === "Frozen" ? "unfreeze" : action, force),
-      ));
+  const carryOut = (action: string, some: Instance[], force: boolean) =>
+    forEach(groupBy(some, among ? stackKeyOf : () => ""), (group) => {
+      const [first] = group;
+      const stack = among?.filter((other) => first.stack && stackKeyOf(other) === stackKeyOf(first));
+      if (stack?.length) return changePower(action, group, stack, force);
+      return change(first, action === "start" && first.status === "Frozen" ? "unfreeze" : action, force).catch(
+        named(first),
+      );
+    });
   const remove = async (instance: Instance) => {
     // The server would refuse only after the instance has been killed.
     if (isTrue(instance.expanded_config["security.protection.delete"]))
@@ -119,7 +121,7 @@ export function PowerActions(props: Props) {
       kind="danger"
       title={`Delete ${describe(deletable)}?`}
       done={`Deleted ${describe(deletable)}`}
-      run={() => forEach(deletable, remove).then(onDeleted)}
+      run={() => forEach(deletable, (instance) => remove(instance).catch(named(instance))).then(onDeleted)}
     >
       {names(deletable)}
       <p>

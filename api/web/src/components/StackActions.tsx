@@ -3,7 +3,6 @@
 import { ArrowRightLeft } from "lucide-react";
 import type { ReactNode } from "react";
 import { call, query } from "../api/client";
-import { changePower } from "../api/stackPower";
 import type { Instance } from "../api/types";
 import * as urls from "../api/urls";
 import { useScope, useTargets } from "../context";
@@ -30,7 +29,7 @@ export function StackActions({ instances, layout, children }: Props) {
       subject={subject}
       menuName={`More actions for ${subject}`}
       keeps
-      carryOut={(action, some, force) => changePower(action, some, instances, force)}
+      among={instances}
     >
       <MoveStack services={services} />
       {children}

@@ -101,7 +101,7 @@ export function InstanceTable({ instances, label = "instances", within, empty }:
           ? undefined
           : { ...BY_STACK, actions: (stack) => <StackActions instances={stack} layout="menu" /> }
       }
-      bulk={hasActions && !within ? (selected) => <PowerActions instances={selected} /> : undefined}
+      bulk={hasActions && !within ? (selected) => <PowerActions instances={selected} among={rows} /> : undefined}
       actions={(row) => <PowerActions instances={[row]} layout="menu" menuName={`More actions for ${row.name}`} />}
       empty={empty}
       columns={[
