@@ -10,7 +10,15 @@ from lxdnode.node.machinery.timeutil import to_datetime
 from lxdnode.node.members.db import is_clustered, members, name_of
 from lxdnode.node.notifications import channels
 from lxdnode.node.notifications.ledger import key_of
-from lxdnode.node.records.notifications import MEMBER_OFFLINE, RESOLVED, SEVERITIES, Channel, Problem, Severity
+from lxdnode.node.records.notifications import (
+    MEMBER_OFFLINE,
+    NO_QUORUM,
+    RESOLVED,
+    SEVERITIES,
+    Channel,
+    Problem,
+    Severity,
+)
 from lxdnode.node.store.tables import View
 
 _MAX_ITEMS = 100
@@ -96,6 +104,8 @@ def _item(view: View, problem: Problem) -> Item:
     if status == RESOLVED and problem.type == MEMBER_OFFLINE:  # The story would say that services are down.
         is_member = any(member.name == problem.subject for member in members(view))
         message = f"{problem.subject} {'is back' if is_member else 'was removed from the cluster'}"
+    elif status == RESOLVED and problem.type == NO_QUORUM:
+        message = "The cluster has a quorum again"
     return Item(
         id=key_of(problem),
         status=status,

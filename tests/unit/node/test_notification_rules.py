@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from lxdnode.node.errors import Invalid
 from lxdnode.node.notifications import channels, messages
 from lxdnode.node.notifications.ledger import KEEP_ENDED, MAX_ENDED, Ledger
-from lxdnode.node.records.notifications import MEMBER_OFFLINE, Channel, Problem
+from lxdnode.node.records.notifications import MEMBER_OFFLINE, NO_QUORUM, Channel, Problem
 from lxdnode.node.store.tables import Tx, View
 from lxdnode.raft.fsm.state import State
 
@@ -160,6 +160,12 @@ def test_story_below_the_severity_of_a_channel_hides_its_consequences_only_for_a
     ledger.update(0, [replace(OVERDUE, severity="low"), DIVERGED], 1)
     assert send(ledger, 600, {"severity": "moderate"}, AWAY) == []
     assert send(ledger, 4000, {"severity": "moderate"}, AWAY) == ["moderate"]
+
+
+def test_return_of_the_quorum_does_not_say_that_services_are_down() -> None:
+    ended = Problem(type=NO_QUORUM, message="m1 lost the quorum. web may be down", started_at=1, ended_at=2)
+    message = messages.compose(View(State()), 1, Channel(name="ops", type="webhook"), [ended])
+    assert message.text.endswith("UTC: The cluster has a quorum again.")
 
 
 def test_storm_fits_one_message_and_is_forgotten() -> None:
