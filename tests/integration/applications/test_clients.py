@@ -148,5 +148,5 @@ def test_login_pull_and_launch_in_the_browser(cluster: Cluster, cluster_registry
         assert cluster[1].get("/1.0/instances/app?project=browser")["config"]["environment.A"] == "b=c"
         ui.go("/images?project=browser")
         ui.confirm(f"Delete login {address}")
-        ui.see("Only private OCI registries need one")
+        ui.see("Only private OCI registries need a login")
         assert ui.take_errors(r"status of 503.*/state") == []

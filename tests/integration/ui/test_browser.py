@@ -23,6 +23,15 @@ MARKUP = "<img id=injected src=x onerror=alert(1)><script>alert(2)</script>"
 DB_STATE = "GET /1.0/instances/db/state?project=default"
 DELETED = "status of 404"
 """The error of a page that reads its object again just after the deletion."""
+_HEARTBEAT = """window.WebSocket = class extends WebSocket {
+    constructor(...parameters) {
+        super(...parameters);
+        let data;
+        this.addEventListener("message", (event) => JSON.parse(event.data).type === "health" && (data = event.data));
+        setInterval(() => data && this.onmessage?.({ data }), 3000);
+    }
+}"""
+"""Repeats the server's heartbeat by the page's clock. When a test runs that clock fast, the server would seem dead."""
 
 
 @pytest.fixture(scope="module")
@@ -215,6 +224,7 @@ def test_new_project_gets_the_chosen_pool_and_network(ui: Ui, cluster: Cluster) 
 def test_idle_list_makes_no_requests(ui: Ui, cluster: Cluster) -> None:
     create(cluster[1], "default", "idle")
     ui.page.clock.install()
+    ui.page.add_init_script(_HEARTBEAT)
     ui.load("/instances")
     expect(ui.link("idle")).to_be_visible()
 

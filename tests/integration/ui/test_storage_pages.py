@@ -251,7 +251,7 @@ def test_files_of_an_instance_are_uploaded_and_downloaded(
 
     member.put("/1.0/instances/web/state", {"action": "stop", "force": True})
     with ui.page.expect_download() as export:
-        ui.confirm("Export")
+        ui.confirm("Export", menu="More actions")
     assert "backup/index.yaml" in run("tar", "-tzf", str(export.value.path()))
     assert member.get("/1.0/instances/web/backups") == []
 
