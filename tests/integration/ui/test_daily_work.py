@@ -286,7 +286,7 @@ def test_drawer_follows_an_operation(ui: Ui, member: Daemon, cluster_fingerprint
 
 
 def test_home_shows_all_projects_and_remedies_a_finding(ui: Ui, member: Daemon, cluster_fingerprint: str) -> None:
-    step = ui.page.get_by_role("list", name="Set up").get_by_role("listitem").filter(has_text="Your team")
+    step = ui.page.locator(".checklist > li", has_text="Your team")  # Behind a dialog, it has no role.
     step.get_by_role("button").click()
     ui.fill({"Name": "ann"}, ui.page.get_by_role("dialog"))
     ui.button("Invite").click()
@@ -330,7 +330,7 @@ def test_setting_is_found_changed_and_reset(ui: Ui, member: Daemon) -> None:
     ui.follow("Manual on: Images")
     expect(ui.page.get_by_role("heading", name="Server", exact=True)).to_be_in_viewport()
     search(ui, "manual web ui", "Manual")
-    expect(ui.page.get_by_role("main").get_by_role("img")).not_to_have_js_property("naturalWidth", 0)
+    expect(ui.page.get_by_role("img", name="The home page")).not_to_have_js_property("naturalWidth", 0)
     assert all(request.split()[1].startswith("/1.0") for request in ui.requests)
 
 
