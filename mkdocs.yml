@@ -21,6 +21,7 @@ nav:
   - Getting started:
       - concepts.md
       - tutorial.md
+      - glossary.md
       - coming-from-proxmox.md
       - coming-from-docker.md
       - migrating-from-lxd.md
@@ -34,16 +35,14 @@ nav:
       - application-containers.md
       - compose.md
       - stacks.md
+      - recipes.md
       - virtual-machines.md
       - cloud-init.md
-      - docker-in-a-container.md
-      - other-clients.md
   - Storage and networks:
       - storage.md
       - networking.md
       - overlays.md
-      - external-addresses.md
-      - maas.md
+      - fixed-addresses.md
   - Protecting services:
       - failover.md
       - offsite-backups.md
@@ -54,16 +53,14 @@ nav:
       - projects.md
       - authentication.md
       - single-sign-on.md
-      - acme.md
       - threat-model.md
   - Operating:
       - notifications.md
       - monitoring.md
       - maintenance.md
-      - upgrades.md
       - events.md
       - operations.md
-      - performance.md
+      - sizing.md
   - Failures:
       - troubleshooting.md
       - full-disk.md
@@ -72,16 +69,15 @@ nav:
   - Reference:
       - reference/configuration.md
       - reference/commands.md
-      - command-output.md
       - reference/rest-api.md
       - reference/extensions.md
       - reference/entitlements.md
       - reference/metrics.md
       - reference/events.md
-      - request-limits.md
       - lxd-differences.md
-  - Developing:
-      - architecture.md
+  - For developers:
+      - development/architecture.md
       - known-gaps.md
-      - lab.md
-      - release-check.md
+      - development/lab.md
+      - development/release-check.md
+      - development/benchmarks.md

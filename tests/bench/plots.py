@@ -1,4 +1,4 @@
-"""Draw the plots of doc/performance.md from the committed benchmark results."""
+"""Draw the plots of doc/development/benchmarks.md from the committed benchmark results."""
 
 from typing import Any
 
@@ -8,7 +8,7 @@ from matplotlib.figure import Figure
 from tests.bench.published import ROOT, load, targets
 from tests.bench.soak import TOLERANCE
 
-_DIRECTORY = ROOT / "doc/performance"
+_DIRECTORY = ROOT / "doc/development/benchmarks"
 _MET, _MISSED = "tab:blue", "tab:orange"
 
 

@@ -1,4 +1,4 @@
-"""Load the committed benchmark results, from which doc/performance.md and the README's comparison are generated."""
+"""Load the committed benchmark results, from which doc/development/benchmarks.md and the README's comparison are generated."""
 
 import json
 from dataclasses import dataclass

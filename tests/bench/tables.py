@@ -1,4 +1,4 @@
-"""Regenerate the tables of doc/performance.md and README.md from the committed benchmark results.
+"""Regenerate the tables of doc/development/benchmarks.md and README.md from the committed benchmark results.
 
 A table is the text between the lines `<!-- results: NAME -->` and `<!-- end -->`. `_TABLES` has the names.
 """
@@ -14,7 +14,7 @@ from typing import Any
 from tests.bench.api.report import Comparison, format_cells, format_figure, format_table
 from tests.bench.published import MODES, RESULTS, ROOT, commit_comparison, comparisons, load, targets
 
-_PAGES = (ROOT / "doc/performance.md", ROOT / "README.md")
+_PAGES = (ROOT / "doc/development/benchmarks.md", ROOT / "README.md")
 _REGION = re.compile(r"(<!-- results: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 _COLUMNS = ["lxd-node", "LXD 5.0.2", "Ratio"]
 _SUMMARY_TARGETS = (

@@ -24,7 +24,7 @@ const HELP = new Map(
     volumes: "storage",
     networks: "networking",
     acls: "networking",
-    addresses: "external-addresses",
+    addresses: "fixed-addresses",
     backups: "offsite-backups",
     "backup-targets": "offsite-backups",
     cluster: "clustering",

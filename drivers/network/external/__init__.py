@@ -1,1 +1,1 @@
-"""The external addresses of overlays on the host that holds them. See doc/external-addresses.md."""
+"""The external addresses of overlays on the host that holds them. See doc/fixed-addresses.md."""

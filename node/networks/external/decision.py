@@ -1,4 +1,4 @@
-"""Decide who holds an external address, without I/O (doc/external-addresses.md, "When an address moves")."""
+"""Decide who holds an external address, without I/O (doc/fixed-addresses.md, "When an address moves")."""
 
 import math
 from collections.abc import Mapping, Sequence

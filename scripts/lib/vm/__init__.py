@@ -1,1 +1,1 @@
-"""The lab: a disposable Debian 12 virtual machine for tests that need kernel features. See doc/lab.md."""
+"""The lab: a disposable Debian 12 virtual machine for tests that need kernel features. See doc/development/lab.md."""

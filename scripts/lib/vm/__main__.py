@@ -1,4 +1,4 @@
-"""Control the lab's virtual machine. doc/lab.md describes the LAB_* environment variables."""
+"""Control the lab's virtual machine. doc/development/lab.md describes the LAB_* environment variables."""
 
 import argparse
 import contextlib

@@ -1,4 +1,4 @@
-"""Debian's Docker in an unprivileged container, as doc/docker-in-a-container.md describes it.
+"""Debian's Docker in an unprivileged container, as doc/coming-from-docker.md describes it.
 
 The guest image takes 450 MB and needs mmdebstrap, so the test runs only in scripts/release-check.
 """

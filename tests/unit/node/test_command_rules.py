@@ -1,4 +1,4 @@
-"""The rules of doc/command-output.md, applied to every command that the click tree has."""
+"""The rules of doc/command-line.md, applied to every command that the click tree has."""
 
 import copy
 import csv
@@ -301,13 +301,13 @@ def test_destructive_command_shows_its_effect_and_asks_before_any_change(shell: 
 
 @pytest.mark.parametrize("name", ASKING)
 def test_without_a_terminal_a_command_does_what_the_manual_says(shell: Shell, name: str) -> None:
-    refusing, routine = re.findall(r"^\| It .*", (ROOT / "doc/command-output.md").read_text(), re.MULTILINE)
+    refusing, routine = re.findall(r"^\| It .*", (ROOT / "doc/command-line.md").read_text(), re.MULTILINE)
     if re.search(f"`{name}( --[a-z-]+)?`", refusing):
         with pytest.raises(click.ClickException, match="no terminal to ask on. Use --yes"):
             shell.run(name, is_terminal=False)
         assert shell.run(name, is_terminal=False, answer="n\n") == 130
     else:
-        assert re.search(f"`{name}( --[a-z-]+)?`", routine), "add the command to doc/command-output.md"
+        assert re.search(f"`{name}( --[a-z-]+)?`", routine), "add the command to doc/command-line.md"
         with pytest.raises(Changed):
             shell.run(name, is_terminal=False)
 
