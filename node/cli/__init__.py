@@ -6,8 +6,9 @@ from importlib import import_module
 from typing import Any
 
 import click
+from click.shell_completion import CompletionItem
 
-from lxdnode.node.cli import command_setup
+from lxdnode.node.cli import command_setup, lxc, overview
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.output import escape_lines, with_whole_summaries
 
@@ -70,24 +71,73 @@ def _print_version(context: click.Context, _option: click.Parameter, is_given: b
         context.exit()
 
 
-@click.group(commands=_LazyCommands(_MODULES), context_settings={"help_option_names": ["-h", "--help"]})
+class _Root(click.Group):
+    """Runs our own commands and those of `lxc`, and lists them all without importing any."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if not ctx.resilient_parsing:
+            if args[:1] == ["help"]:
+                args = [*args[1:], "--help"] if args[1:2] != ["help"] else ["--help"]
+            if words := lxc.words_for_lxc(lxc.parse(args)):
+                lxc.run(words)
+        return super().parse_args(ctx, args)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name in lxc.COMMANDS:  # Only completion gets here.
+            return command_setup.load(cmd_name, lambda: _for_completion(cmd_name))
+        command = super().get_command(ctx, cmd_name)
+        if ctx.resilient_parsing and isinstance(command, click.Group) and cmd_name in lxc.SUBCOMMANDS:
+            added = {name: click.Command(name) for name in lxc.SUBCOMMANDS[cmd_name]}
+            return click.Group(cmd_name, commands={**added, **command.commands})
+        return command
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        names = sorted(name for name in overview.SUMMARIES if name.startswith(incomplete))
+        commands = [CompletionItem(name, help=overview.SUMMARIES[name]) for name in names]
+        return commands + click.Command.shell_complete(self, ctx, incomplete)
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        width = max(map(len, overview.SUMMARIES))
+        for title, summaries in overview.SECTIONS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), summary) for name, summary in summaries.items()])
+        click.Command.format_options(self, ctx, formatter)
+
+
+def _for_completion(name: str) -> click.Command:
+    """Return a stand-in for a command of `lxc`, with the parameters whose values we can complete."""
+    parameters: list[click.Parameter] = [click.Option(["--dir", "directory"]), click.Option(["--project"])]
+    if name in lxc.INSTANCE_COMMANDS:
+        parameters.append(click.Argument(["names"], nargs=-1))
+    else:
+        parameters.append(click.Argument(["words"], nargs=-1, type=click.Path()))
+    return click.Command(name, params=parameters, callback=lambda: None)
+
+
+@click.group(
+    cls=_Root,
+    commands=_LazyCommands(_MODULES),
+    context_settings={"help_option_names": ["-h", "--help"]},
+    epilog="""Run "lxd-node help COMMAND" for the options of a command.
+
+    Some commands, such as list and exec, are carried out by the program lxc, so their help and messages say "lxc".
+
+    A command uses the daemon whose state directory is --dir, else $LXD_DIR, else /var/lib/lxd-node. To use another
+    cluster, add it with "lxd-node remote add", and name it with --remote or choose it with "lxd-node remote switch".
+    """,
+)
 @click.option(
     "--version", is_flag=True, is_eager=True, expose_value=False, callback=_print_version, help="Print the version."
 )
 def lxd_node() -> None:
-    """Run lxd-node, a container manager with LXD's API, and administer its cluster.
+    """Run containers and virtual machines on one server or on a cluster.
 
-    A command uses the default remote of `lxc`, or the one in --remote or before a name, as in `lxd-node logs prod:web`.
-    The remote `local` is the daemon whose state directory is --dir, else $LXD_DIR, else /var/lib/lxd-node. Commands
-    about this host, such as `init` and `shutdown`, always use that one.
-
-    To set up a server or a cluster member, run `lxd-node init`. The Debian package starts the daemon; without it, start
-    `lxd-node daemon` first.
-
-    `lxd-node status` says what is down or at risk, and what to do.
-
-    Manage instances, images, networks and storage pools with the `lxc` client. Without the package, or beside LXD,
-    set LXD_DIR to the state directory.
+    \b
+    For example, set up a server and run a web server on port 8080:
+      lxd-node init
+      lxd-node launch nginx web --publish 8080:80
+      lxd-node list
+      lxd-node exec web -- sh
     """
 
 

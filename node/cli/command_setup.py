@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from lxdnode.node.cli import completion, remotes
+from lxdnode.node.cli import completion, lxc, remotes
 from lxdnode.node.cli.client import CHOSEN_REMOTE, ApiError
 
 HOST_COMMANDS = frozenset(
@@ -62,6 +62,8 @@ def load(path: str, define: Callable[[], click.Command]) -> click.Command:
     if isinstance(command, click.Group):
         for name, child in command.commands.items():
             command.commands[name] = load(f"{path} {name}", lambda: child)  # noqa: B023  # It is called at once.
+    if path in lxc.SUBCOMMANDS:
+        command.epilog = f"More commands, which lxc carries out: {', '.join(lxc.SUBCOMMANDS[path])}."
     names = {parameter.name for parameter in command.params}
     if "directory" in names and "remote" not in names:
         follows_default = path not in _IGNORE_DEFAULT_REMOTE

@@ -133,12 +133,21 @@ def launch(
     name: str,
     arguments: tuple[str, ...],
 ) -> None:
-    """Create and start the application container NAME from an OCI registry.
+    """Create and start the instance NAME from the image REFERENCE.
 
-    REFERENCE is written as for Docker, such as nginx or ghcr.io/owner/app:1. ARGUMENTS replace the image's CMD. Put --
-    before them if one begins with a hyphen. Afterwards, use lxc.
+    \b
+    An application container, from a Docker (OCI) registry:
+      lxd-node launch nginx web --publish 8080:80
+    A system container or a virtual machine, from an image server:
+      lxd-node launch distros:debian/12 web --vm
 
-    If a step fails, or the program fails at once, the container and its new volumes are deleted again.
+    For an application container, write REFERENCE as for Docker, such as nginx or ghcr.io/owner/app:1. ARGUMENTS replace
+    the image's CMD. Put -- before them if an argument begins with a hyphen. If a step fails, or the program fails at
+    once, the container and its new volumes are deleted again.
+
+    If REFERENCE begins with a remote from "lxd-node remote list", or is an alias or a fingerprint from "lxd-node image
+    list", lxc launches the instance. The options are then those of "lxc launch --help", and --no-start. The options
+    --publish, --volume, --env and --protect need an image from a registry.
     """
     if address and not protects:
         raise click.UsageError("--address needs --protect")

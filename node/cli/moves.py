@@ -20,8 +20,9 @@ def move(directory: str | None, project: str, target: str, name: str) -> None:
     """Move the stack or instance NAME to another member.
 
     An instance moves with its stack, and with the instances that share its volumes. Their data is copied while they
-    run. They are then stopped, and start on the other member in their order. If that fails, all of them stay. For
-    anything else, use "lxc move".
+    run. They are then stopped, and start on the other member in their order. If that fails, all of them stay.
+
+    With a new name or another option, such as --storage, lxc moves the single instance: see "lxc move --help".
     """
     client = Client(state_directory(directory))
     url = f"/1.0/instances/{quote(stacks.instance_for(client, project, name), safe='')}"

@@ -15,7 +15,7 @@ _OWN_NETWORK = "overlay0"
 
 @click.group()
 def project() -> None:
-    """Create projects that are ready for instances."""
+    """Manage projects, which separate teams or applications."""
 
 
 @project.command()
@@ -28,7 +28,7 @@ def create(directory: str | None, config: tuple[str, ...], pool: str | None, net
     """Create the project NAME with a root disk and a NIC.
 
     They go into its default profile, so that it can launch instances at once. With features.networks=true, the NIC is
-    on a new overlay of the project. Manage the project with lxc afterwards.
+    on a new overlay of the project.
     """
     client = Client(state_directory(directory))
     keys = parse_settings(config)

@@ -15,7 +15,7 @@ import click
 import pytest
 import yaml
 
-from lxdnode.node.cli import lxd_node, output
+from lxdnode.node.cli import lxd_node, output, overview
 from lxdnode.node.cli.client import Client
 from lxdnode.node.cli.compose.model import INACTIVE, SERVICE, Owner, Service, Site, Stack
 from lxdnode.node.cli.compose.plan import Step
@@ -209,6 +209,8 @@ def test_help_has_a_whole_summary_and_describes_each_option(name: str) -> None:
     assert summary.endswith(".") and not summary.endswith("...")
     assert " ".join((command.help or "").split()).startswith(summary)
     listing = parent.get_help(click.Context(parent, terminal_width=80))
+    if parent is lxd_node:
+        summary = overview.SUMMARIES[name]
     assert command.hidden or "".join(summary.split()) in "".join(listing.split())
     options = [one for one in command.params if isinstance(one, click.Option)]
     assert [one.name for one in options if not one.help and not one.hidden] == []

@@ -1,0 +1,91 @@
+"""The list of commands that `lxd-node --help` prints and that the shell completes.
+
+The list is written out, because importing every command to ask for its summary takes half a second.
+"""
+
+SECTIONS: dict[str, dict[str, str]] = {
+    "Daily commands": {
+        "launch": "Create and start an instance from an image.",
+        "list": "List the instances, with their state and addresses.",
+        "exec": "Run a command in an instance.",
+        "logs": "Print the output of an instance.",
+        "start": "Start instances.",
+        "stop": "Stop instances.",
+        "restart": "Restart instances.",
+        "delete": "Delete instances or snapshots.",
+        "config": "Change the settings and devices of an instance.",
+        "compose": "Run a Docker Compose file.",
+        "status": "Show what is down or at risk, and what to do.",
+        "ui": "Print a link that logs you in to the web UI.",
+    },
+    "Work with instances": {
+        "info": "Show details of an instance or of the server.",
+        "health": "Show the results of the instances' health checks.",
+        "console": "Attach to the console of an instance.",
+        "file": "Copy files into and out of an instance.",
+        "update": "Update an application container to a newer image.",
+        "copy": "Copy an instance.",
+        "move": "Move an instance or a stack to another member.",
+        "rename": "Rename an instance or a snapshot.",
+        "pause": "Pause instances.",
+        "profile": "Manage settings that several instances share.",
+    },
+    "Protect your data": {
+        "protect": "Set up failover and backups for an instance or a stack.",
+        "unprotect": "Switch failover off again.",
+        "backup": "Make and restore off-site backups.",
+        "failover": "Manage replicas and failovers.",
+        "snapshot": "Take a snapshot of an instance.",
+        "restore": "Return an instance to one of its snapshots.",
+        "export": "Write an instance to a file.",
+        "import": "Create an instance from an exported file.",
+        "trash": "Restore deleted instances and volumes.",
+    },
+    "Manage images": {
+        "image": "List, import and delete images.",
+        "pull": "Download an image from a Docker (OCI) registry.",
+        "registry": "Log in to Docker (OCI) registries.",
+        "publish": "Make an image from an instance.",
+        "remote": "Manage the image servers and clusters that you use.",
+    },
+    "Manage storage and networks": {
+        "storage": "Manage pools and volumes.",
+        "usage": "Show what takes the space in a pool.",
+        "network": "Manage networks.",
+        "address": "List and move fixed addresses.",
+        "load-balancer": "Spread connections over several instances.",
+    },
+    "Run the cluster": {
+        "init": "Set up a new server, or join a cluster.",
+        "cluster": "Add, list, evacuate and remove members.",
+        "placement-group": "Keep instances apart or together.",
+        "project": "Manage projects, which separate teams or applications.",
+        "auth": "Decide who may do what.",
+        "notification": "Get told about problems by email or webhook.",
+        "certificate": "Replace a member's own certificate.",
+    },
+    "Find and repair problems": {
+        "doctor": "Check this host and its cluster.",
+        "history": "Show who has changed what, and revert a change.",
+        "warning": "List and acknowledge warnings.",
+        "operation": "List and cancel running operations.",
+        "monitor": "Print events as they happen.",
+        "adopt": "Recover data that is in a pool but not in the database.",
+        "forget": "Delete data that is in a pool but not in the database.",
+        "store": "Verify and dump this member's copy of the database.",
+    },
+    "Control the daemon": {
+        "daemon": "Run the daemon in the foreground.",
+        "waitready": "Wait until the daemon is ready.",
+        "shutdown": "Stop this member's instances and its daemon.",
+        "activateifneeded": "Start the daemon at boot if it has work to do.",
+    },
+    "Other commands": {
+        "query": "Send a request to the REST API.",
+        "alias": "Manage the command aliases of lxc.",
+        "completion": "Print the completion script for a shell.",
+        "version": "Print the version.",
+        "help": "Show the help of a command.",
+    },
+}
+SUMMARIES = {name: summary for section in SECTIONS.values() for name, summary in section.items()}

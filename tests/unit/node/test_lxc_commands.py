@@ -1,0 +1,144 @@
+"""Which command lines `lxd-node` passes to `lxc`, with which server, and how the help lists them."""
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import click
+import pytest
+
+from lxdnode.node.cli import lxc, lxd_node, overview
+from lxdnode.node.cli.client import ApiError, Client
+
+REMOTES = """
+remotes:
+  far: {addr: 'unix:///far/unix.socket'}
+  distros: {addr: 'https://images.example', protocol: simplestreams, public: true}
+"""
+DEFAULT = "/var/lib/lxd-node/unix.socket"
+
+
+class Executed(BaseException):
+    """Stands for the end of this process, with the socket, the remote and the words that `lxc` gets."""
+
+
+@pytest.fixture(autouse=True)
+def fake_lxc(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    def execute(_program: str, words: list[str], environment: dict[str, str]) -> None:
+        raise Executed(" ".join([environment["LXD_SOCKET"], environment.get("LXC_REMOTE", "-"), *words[1:]]))
+
+    for name in ("LXD_DIR", "LXC_REMOTE"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("LXD_CONF", str(tmp_path))
+    monkeypatch.setenv("LXD_GLOBAL_CONF", str(tmp_path / "global"))
+    monkeypatch.setenv("PATH", str(tmp_path))
+    (tmp_path / "config.yml").write_text(REMOTES)
+    (tmp_path / "lxc").write_text('#!/bin/sh\necho "$LXC_REMOTE"\n')
+    (tmp_path / "lxc").chmod(0o755)
+    monkeypatch.setattr(os, "execve", execute)
+    monkeypatch.setattr(signal, "signal", lambda *_arguments: None)
+    monkeypatch.setattr(Client, "request", lambda *_arguments: [{"name": "busybox"}])
+
+
+def outcome(line: str) -> str:
+    with pytest.raises((Executed, ApiError, click.UsageError)) as raised:
+        lxd_node.main(line.split(), standalone_mode=False)
+    return str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "list",
+        "--project blue list",
+        "exec web -- ls --dir /",
+        "cluster add beta",
+        "cluster restore beta",
+        "project switch blue",
+        "move web new",
+        "move web --storage fast",
+        "launch distros:debian/12 web --target beta",
+        "launch -c limits.cpu=1 distros:alpine",
+        "launch unknown:debian/12 web",
+        "launch ubuntu:24.04 web --vm",
+        "launch busybox web -e",
+        "launch 0123456789ab web",
+    ],
+)
+def test_lxc_gets_the_command_line_unchanged(line: str) -> None:
+    assert outcome(line) == f"{DEFAULT} - {line}"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "init",
+        "cluster list",
+        f"cluster restore {__file__}",
+        "cluster restore --yes missing.db",
+        "project create list",
+        "move web --target beta --project=blue",
+        "launch nginx web",
+        "launch ubuntu:24.04 web",
+        "launch registry.example:5000/app web",
+        "launch busybox web --publish 80:80",
+        "launch -e A=b busybox web",
+        "launch busybox web -- sleep 9",
+        "compose exec web list",
+    ],
+)
+def test_own_command_is_not_passed_on(line: str) -> None:
+    assert lxc.words_for_lxc(lxc.parse(line.split())) is None
+
+
+@pytest.mark.parametrize(
+    ("line", "variables", "expected"),
+    [
+        ("delete web", {"LXD_SOCKET": "/lxd/unix.socket"}, f"{DEFAULT} - delete web"),
+        ("delete web", {"LXD_DIR": "/here"}, "/here/unix.socket - delete web"),
+        ("delete web --dir /here", {"LXC_REMOTE": "far"}, "/here/unix.socket local delete web"),
+        ("--remote=far delete web", {}, f"{DEFAULT} far delete web"),
+        ("project switch blue --remote far", {}, f"{DEFAULT} - project switch far:blue"),
+        ("launch busybox web --no-start", {}, f"{DEFAULT} - init busybox web"),
+        ("help config set", {}, f"{DEFAULT} - config set --help"),
+        ("remote switch local", {"LXD_DIR": "/here", "LXC_REMOTE": "far"}, "/here/unix.socket far remote switch"),
+        ("delete web", {"LXD_DIR": "/here", "LXC_REMOTE": "far"}, "LXD_DIR is /here, but the default remote"),
+        ("delete web --dir /here --remote far", {}, "--dir names a daemon of this host"),
+        ("delete web --remote farr", {}, 'The remote "farr" doesn\'t exist'),
+        ("delete web --remote", {}, "Option '--remote' requires"),
+    ],
+)
+def test_choice_of_server(monkeypatch: pytest.MonkeyPatch, line: str, variables: dict[str, str], expected: str) -> None:
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    assert outcome(line).startswith(expected)
+
+
+def test_lxc_that_ignores_the_chosen_remote_is_not_run(tmp_path: Path) -> None:
+    (tmp_path / "lxc").write_text("#!/bin/sh\necho local\n")
+    assert outcome("delete web --remote far").endswith("Run: lxd-node remote switch far")
+
+
+def test_missing_lxc_names_its_package(tmp_path: Path) -> None:
+    (tmp_path / "lxc").unlink()
+    assert "apt install lxd-client" in outcome("list")
+
+
+def test_help_lists_each_command_once() -> None:
+    listed = [name for section in overview.SECTIONS.values() for name in section]
+    assert sorted(listed) == sorted([*lxd_node.commands, *lxc.COMMANDS, "help"])
+
+
+@pytest.mark.parametrize(
+    ("words", "variables", "expected"),
+    [
+        (["help"], {}, "Daily commands:"),
+        ([], {"_LXD_NODE_COMPLETE": "bash_complete", "COMP_WORDS": "lxd-node ", "COMP_CWORD": "1"}, "plain,exec"),
+    ],
+)
+def test_list_of_commands_imports_no_command(words: list[str], variables: dict[str, str], expected: str) -> None:
+    program = "from lxdnode.node import cli; cli._LazyCommands.__getitem__ = None; cli.main()"
+    command = [sys.executable, "-c", program, *words]
+    assert expected in subprocess.check_output(command, env=os.environ | variables, text=True)
