@@ -18,6 +18,7 @@ from lxdnode.api.request import ApiRequest
 from lxdnode.api.subrequest import dispatch
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.errors import with_remedy
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.auth.grants import Entitlement
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, Unavailable, error_context
 from lxdnode.node.http import connection
@@ -143,9 +144,10 @@ async def _check_unprotected(view: View, project: str) -> None:
         if is_true(expand(view, id).config.get("security.protection.delete")):
             raise Invalid(f'Instance "{instance.name}" is protected. Unset security.protection.delete first')
     if any(trash.expiry_of_new_entry(view, project, member, datetime.now(UTC)) for member in members):
+        command = shell_command("lxc project set", project, f"{TRASH_RETENTION}=0d")
         raise Invalid(
             "Its instances and volumes could not be restored, because its trash is deleted with it. "
-            f"To accept that, first run: lxc project set {project} {TRASH_RETENTION}=0d"
+            f"To accept that, first run: {command}"
         )
 
 

@@ -11,6 +11,7 @@ from lxdnode.api.responses import created, empty, etag_of, operation, sync, sync
 from lxdnode.api.route import ApiBlueprint
 from lxdnode.api.types.storage import Inodes, Pool, PoolPut, PoolsPost, Resources, Space
 from lxdnode.drivers.storage.base import Volume as HostVolume
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.errors import Invalid, NotFound
 from lxdnode.node.failover import copies
 from lxdnode.node.machinery.trio_util import take_turn
@@ -160,9 +161,10 @@ async def measure_usage(request: ApiRequest) -> Response:
     async def run(own: Operation) -> None:
         contents = await storage.contents.measure(driver)
         if not contents:
+            command = shell_command("lxc storage info", driver.pool)
             raise Invalid(
                 f'Cannot measure storage pool "{driver.pool}": only btrfs and ZFS can tell what takes their space. '
-                f'For the total, run "lxc storage info {driver.pool}"'
+                f'For the total, run "{command}"'
             )
         await storage.estimates.refresh(driver)
         own.update(metadata={"contents": [{"category": name, "used": used} for name, used in contents.items()]})

@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.hashes import SHA1
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 from cryptography.hazmat.primitives.twofactor.totp import TOTP
 
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.auth import logins
 from lxdnode.node.auth.grants import Grants
 from lxdnode.node.auth.groups import grants_of
@@ -60,7 +61,8 @@ def create(tx: Tx, name: str) -> str:
     if not _NAME.fullmatch(name.lower()):
         raise Invalid(f'Invalid account name "{name[:100]}": use up to 100 letters, digits and characters of ._@+-')
     if find(tx, name):
-        raise AlreadyExists(f'Account "{name}" already exists. For a new invitation, run "lxd-node auth reset {name}"')
+        command = shell_command("lxd-node auth reset", name)
+        raise AlreadyExists(f'Account "{name}" already exists. For a new invitation, run "{command}"')
     id = secrets.token_hex(16)
     tx.put(IDENTITIES, id, IdentityRecord(name=name.lower()), PASSWORD)
     return id

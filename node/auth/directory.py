@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.auth.identities import display_name, is_email_trusted
 from lxdnode.node.auth.identity import Identity, IdentityKind
 from lxdnode.node.errors import Invalid, not_found
@@ -116,9 +117,10 @@ def update(tx: Tx, entry: Entry, groups: list[str], *, blocked: bool) -> None:
     if record == entry.record:
         return
     if entry.certificate and not entry.certificate.restricted and set(groups) - set(entry.record.groups):
+        command = shell_command("lxc config trust edit", entry.id[:12])
         raise Invalid(
             f'Certificate "{entry.name}" has full access, so groups would have no effect. First set '
-            f'"restricted: true" with "lxc config trust edit {entry.id[:12]}"'
+            f'"restricted: true" with "{command}"'
         )
     if entry.token is None:
         tx.put(IDENTITIES, entry.id, record, entry.method)

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from lxdnode.drivers.config import is_true
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.auth.grants import NOTHING, Entitlement, Grants
 from lxdnode.node.records.projects import PROFILES_FEATURE, effective_project, find_project, project_names
 from lxdnode.node.store.tables import DEFAULT_PROJECT, View
@@ -69,8 +70,10 @@ def openings(view: View, grants: Grants) -> Iterator[Opening]:
 
 def _opening_of(name: str, config: Mapping[str, str]) -> Opening | None:
     if not is_true(config.get("restricted")):
-        return Opening(name, "is not restricted", f"Run: lxc project set {name} restricted=true")
+        command = shell_command("lxc project set", name, "restricted=true")
+        return Opening(name, "is not restricted", f"Run: {command}")
     for key in _ESCAPES:
         if config.get(key) == "allow" and not (key == _DISK and config.get(f"{_DISK}.paths")):
-            return Opening(name, f"has {key}=allow", f"Run: lxc project unset {name} {key}")
+            command = shell_command("lxc project unset", name, key)
+            return Opening(name, f"has {key}=allow", f"Run: {command}")
     return None

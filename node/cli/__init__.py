@@ -10,7 +10,7 @@ from click.shell_completion import CompletionItem
 
 from lxdnode.node.cli import command_setup, lxc, overview
 from lxdnode.node.cli.client import ApiError
-from lxdnode.node.cli.output import escape_lines, with_whole_summaries
+from lxdnode.node.cli.output import escape_lines, show_error, with_whole_summaries
 
 _EXIT_FAILED, _EXIT_BEHIND, _EXIT_INTERRUPTED = 1, 2, 130
 _PRECONDITION = 412
@@ -159,7 +159,7 @@ def main() -> None:
         click.echo(escape_lines(f"Error: {error}"), err=True)  # It may quote a file or an image.
         sys.exit(_EXIT_BEHIND if error.code == _PRECONDITION else _EXIT_FAILED)
     except click.ClickException as error:
-        error.show()
+        show_error(error)
         sys.exit(error.exit_code)
     except (click.Abort, KeyboardInterrupt) as error:
         # click turns SIGINT into Abort too.

@@ -7,6 +7,7 @@ import click
 
 from lxdnode.node.cli.client import ApiError, state_directory
 from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.output import echo
 from lxdnode.node.records.schema_version import check_stored_version
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery
@@ -22,9 +23,9 @@ def activateifneeded(directory: str | None) -> None:
     """
     path = state_directory(directory)
     if not (reason := _reason_to_start(path)):
-        click.echo("Daemon is not needed until a client connects")
+        echo("Daemon is not needed until a client connects")
         return
-    click.echo(f"Daemon {reason}, activating...")
+    echo(f"Daemon {reason}, activating...")
     with socket.socket(socket.AF_UNIX) as connection:
         try:
             connection.connect(str(path / "unix.socket"))

@@ -3,7 +3,7 @@
 import click
 
 from lxdnode.node.cli import remotes
-from lxdnode.node.cli.output import escape_unprintable
+from lxdnode.node.cli.output import echo, escape_unprintable
 
 
 def current_project() -> str:
@@ -23,7 +23,7 @@ project_option = click.option(
 
 def report_change(change: str, project: str) -> None:
     """Print what a command has done, such as `Launched web`, with the project, which the user may not have named."""
-    click.echo(escape_unprintable(f"{change} in project {project}"))
+    echo(escape_unprintable(f"{change} in project {project}"))
 
 
 def parse_settings(settings: tuple[str, ...]) -> dict[str, str]:

@@ -13,7 +13,7 @@ from lxdnode.node.cli.auth_arguments import IDENTITIES, find_identity, identity_
 from lxdnode.node.cli.auth_groups import group
 from lxdnode.node.cli.client import Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import confirm, escape_unprintable, format_option, show, yes_option
+from lxdnode.node.cli.output import confirm, echo, escape_unprintable, format_option, show, yes_option
 
 _GRANTS = "/1.0/auth/grants"
 _EXIT_DENIED = 3
@@ -63,7 +63,7 @@ def grant(directory: str | None, project: str | None, instance: str | None, who:
     lxd-node auth grant bob@example.com user --project web --instance db
     """
     role = _change_role(directory, _GRANTS, who, {"role": role} | arguments.scope(project, instance))
-    click.echo(escape_unprintable(f"Granted {role} to {who}"))
+    echo(escape_unprintable(f"Granted {role} to {who}"))
 
 
 @auth.command()
@@ -75,7 +75,7 @@ def grant(directory: str | None, project: str | None, instance: str | None, who:
 def revoke(directory: str | None, project: str | None, instance: str | None, who: str, role: str) -> None:
     """Undo `auth grant` with the same arguments. Open terminals and event streams are closed."""
     role = _change_role(directory, f"{_GRANTS}/revoke", who, {"role": role} | arguments.scope(project, instance))
-    click.echo(escape_unprintable(f"Revoked {role} from {who}"))
+    echo(escape_unprintable(f"Revoked {role} from {who}"))
 
 
 def _change_role(directory: str | None, url: str, who: str, role: dict[str, str]) -> str:
@@ -85,7 +85,7 @@ def _change_role(directory: str | None, url: str, who: str, role: dict[str, str]
     holder = {"identity": find_identity(client, who)} if name is None else {"provider_group": name}
     result = client.request("POST", url, role | holder)
     for warning in result["warnings"]:
-        click.echo(f"Warning: {escape_unprintable(warning)}", err=True)
+        echo(f"Warning: {escape_unprintable(warning)}", err=True)
     return str(result["description"])
 
 
@@ -115,9 +115,9 @@ def explain(directory: str | None, project: str | None, instance: str | None, wh
     url = arguments.permission(entitlement, project, instance)["url"]
     query = urlencode({"identity": find_identity(client, who), "url": url, "entitlement": entitlement})
     explanation = client.request("GET", f"/1.0/auth/explain?{query}")
-    click.echo("Allowed" if explanation["allowed"] else "Denied")
+    echo("Allowed" if explanation["allowed"] else "Denied")
     for reason in explanation["reasons"]:
-        click.echo(f"  {escape_unprintable(reason)}")
+        echo(f"  {escape_unprintable(reason)}")
     return 0 if explanation["allowed"] else _EXIT_DENIED
 
 

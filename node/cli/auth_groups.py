@@ -9,7 +9,7 @@ from lxdnode.node.cli import auth_arguments as arguments
 from lxdnode.node.cli.auth_arguments import identity_url, object_url, on_instance, on_project
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import confirm, format_option, show, yes_option
+from lxdnode.node.cli.output import confirm, echo, format_option, show, yes_option
 
 _GROUPS = "/1.0/auth/groups"
 _MAPPINGS = "/1.0/auth/identity-provider-groups"
@@ -77,7 +77,7 @@ def allow(directory: str | None, project: str | None, instance: str | None, name
     """Add one of `auth entitlements` to a group."""
     permission = arguments.permission(entitlement, project, instance)
     Client(state_directory(directory)).request("PATCH", object_url(_GROUPS, name), {"permissions": [permission]})
-    click.echo(f'Group "{name}" now has {_describe(permission)}')
+    echo(f'Group "{name}" now has {_describe(permission)}')
 
 
 @group.command()
@@ -97,7 +97,7 @@ def disallow(directory: str | None, project: str | None, instance: str | None, n
         return {"description": old["description"], "permissions": kept}
 
     Client(state_directory(directory)).update(object_url(_GROUPS, name), change)
-    click.echo(f'Group "{name}" no longer has {unwanted}')
+    echo(f'Group "{name}" no longer has {unwanted}')
 
 
 @group.command()

@@ -13,7 +13,16 @@ from lxdnode.node.cli.arguments import parse_settings
 from lxdnode.node.cli.backup_targets import Login, login_options, read_key, run_operation
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import TIME_FORMAT, confirm, escape_unprintable, format_time, progress, show, yes_option
+from lxdnode.node.cli.output import (
+    TIME_FORMAT,
+    confirm,
+    echo,
+    escape_unprintable,
+    format_time,
+    progress,
+    show,
+    yes_option,
+)
 
 _RECOVERY = "/internal/backup-recovery"
 _STANDALONE = "none"
@@ -87,7 +96,7 @@ def recover(
         plan = _plan(client, {"members": body["members"]})
     run_operation(client, "listing the backups", "POST", f"{_RECOVERY}/catalog")
     if configuration_only:
-        click.echo(f"Let the other servers join now, and then run: {_AGAIN}")
+        echo(f"Let the other servers join now, and then run: {_AGAIN}")
         return
     failures = _restore_workloads(client, plan)
     if failures and not ignore_failures:
@@ -97,8 +106,8 @@ def recover(
     if old_cluster_is_gone:
         _confirm(client, plan)
     else:
-        click.echo("Nothing has been started, and the repository is unchanged. You can start instances to try them.")
-        click.echo(f"When the old cluster is certainly gone, run: {_AGAIN} --old-cluster-is-gone")
+        echo("Nothing has been started, and the repository is unchanged. You can start instances to try them.")
+        echo(f"When the old cluster is certainly gone, run: {_AGAIN} --old-cluster-is-gone")
 
 
 def _plan(client: Client, body: dict[str, Any]) -> Any:
@@ -122,7 +131,7 @@ def _members(step: Any, is_begun: bool) -> str:
 
 def _show_plan(client: Client, plan: Any, new_pools: dict[str, tuple[str, str]]) -> None:
     state = "has been restored" if plan["is_begun"] else "will be restored"
-    click.echo(f"The configuration of {format_time(plan['created_at'])} {state}")
+    echo(f"The configuration of {format_time(plan['created_at'])} {state}")
     present = {pool["name"]: pool["driver"] for pool in client.request("GET", "/1.0/storage-pools?recursion=1")}
     for pool in [] if plan["is_begun"] else plan["pools"]:
         name = pool["name"]
@@ -134,7 +143,7 @@ def _show_plan(client: Client, plan: Any, new_pools: dict[str, tuple[str, str]])
             fate = "is created again in the state directory"
         else:
             fate = f"needs --pool {name}=DRIVER[:SOURCE]"
-        click.echo(escape_unprintable(f"Pool {name} ({' on '.join([pool['driver'], *pool['sources'][:1]])}) {fate}"))
+        echo(escape_unprintable(f"Pool {name} ({' on '.join([pool['driver'], *pool['sources'][:1]])}) {fate}"))
         driver = present.get(name) or (new_pools[name][0] if name in new_pools else pool["driver"])
         if driver == "dir" and pool["limited_projects"]:
             warning = (
@@ -142,7 +151,7 @@ def _show_plan(client: Client, plan: Any, new_pools: dict[str, tuple[str, str]])
                 f"file system has project quotas: {', '.join(pool['limited_projects'])}. Use another driver, or unset "
                 "the limits after --configuration-only"
             )
-            click.echo(escape_unprintable(warning))
+            echo(escape_unprintable(warning))
     rows = [
         step
         | {
@@ -156,7 +165,7 @@ def _show_plan(client: Client, plan: Any, new_pools: dict[str, tuple[str, str]])
     ]
     show(rows, ("kind", "project", "name", "volumes", "backup_of", "size", "member", "done"), "table")
     for name in plan["lost"]:
-        click.echo(escape_unprintable(f"There is no backup of {name}"))
+        echo(escape_unprintable(f"There is no backup of {name}"))
 
 
 def _restore_configuration(client: Client, body: dict[str, Any], new_pools: dict[str, tuple[str, str]]) -> None:
@@ -166,9 +175,9 @@ def _restore_configuration(client: Client, body: dict[str, Any], new_pools: dict
             client.request("POST", "/1.0/storage-pools", pool)
     with progress("restoring the configuration"):
         problems = client.request("POST", _RECOVERY, body)
-    click.echo("Restored the configuration")
+    echo("Restored the configuration")
     for problem in problems:
-        click.echo(escape_unprintable(f"Warning: this server cannot set up {problem}"), err=True)
+        echo(escape_unprintable(f"Warning: this server cannot set up {problem}"), err=True)
 
 
 def _restore_workloads(client: Client, plan: Any) -> int:
@@ -184,11 +193,11 @@ def _restore_workloads(client: Client, plan: Any) -> int:
         except ApiError as error:
             if not error.code:  # The daemon is gone.
                 raise ApiError(f"{error}. Then run {_AGAIN}") from error
-            click.echo(f"Error: cannot restore {name}: {escape_unprintable(str(error))}", err=True)
+            echo(f"Error: cannot restore {name}: {escape_unprintable(str(error))}", err=True)
             failures += 1
         else:
             step["is_done"] = True
-            click.echo(f"Restored {name}")
+            echo(f"Restored {name}")
     return failures
 
 
@@ -222,14 +231,14 @@ def _confirm(client: Client, plan: Any) -> None:
         try:
             if instance["status"] == "Stopped":
                 client.request("PUT", path, {"action": "start"})
-                click.echo(f"Started {name}")
+                echo(f"Started {name}")
                 time.sleep(max(int(instance["expanded_config"].get("boot.autostart.delay") or 0), 0))
         except ApiError as error:
-            click.echo(f"Error: cannot start {name}: {escape_unprintable(str(error))}", err=True)
+            echo(f"Error: cannot start {name}: {escape_unprintable(str(error))}", err=True)
             failed.append(name)
     client.request("DELETE", _RECOVERY)
-    click.echo("The recovery is complete. Backups, pruning and external addresses have resumed")
-    click.echo("To protect the recovered cluster now, run: lxd-node backup run")
+    echo("The recovery is complete. Backups, pruning and external addresses have resumed")
+    echo("To protect the recovered cluster now, run: lxd-node backup run")
     if failed:
         raise ApiError(
             f'These instances did not start: {", ".join(failed)}. Correct their devices, and use "lxc start"'

@@ -15,11 +15,13 @@ from urllib.parse import quote, urlsplit
 
 import click
 
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.cli.arguments import parse_settings
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import (
     confirm,
+    echo,
     format_option,
     object_format_option,
     progress,
@@ -125,7 +127,7 @@ def _new_key(client: Client, file: Path | None) -> str:
     if file is None:
         if not sys.stdin.isatty():
             raise click.UsageError("Without a terminal, name the file for the repository's key with --key-file")
-        click.echo(f"The backups will be encrypted with this key. Without it, nothing can be restored:\n\n  {key}\n")
+        echo(f"The backups will be encrypted with this key. Without it, nothing can be restored:\n\n  {key}\n")
         confirm(client, "Have you saved the key outside this cluster?", False, option="--key-file")
         return key
     try:
@@ -135,9 +137,7 @@ def _new_key(client: Client, file: Path | None) -> str:
             os.fsync(opened.fileno())
     except OSError as error:
         raise ApiError(f"{file}: {error.strerror}") from error
-    click.echo(
-        f"A new key is in {file}. Copy it to a safe place outside this cluster: without it, nothing can be restored"
-    )
+    echo(f"A new key is in {file}. Copy it to a safe place outside this cluster: without it, nothing can be restored")
     return key
 
 
@@ -187,10 +187,11 @@ def add(
     fields["config"] |= parse_settings(settings) | ({"append_only": "true"} if append_only else {})
     body = {"name": name, "location": location, "description": description, "key": _new_key(client, key_file), **fields}
     run_operation(client, "checking the target", "POST", _TARGETS, body)
-    click.echo(f'Added backup target "{name}"')
+    echo(f'Added backup target "{name}"')
     if not client.request("GET", "/1.0")["config"].get("backups.schedule"):
-        remote = client.prefix and f"{client.prefix} "
-        click.echo(f"To back up everything each day, run: lxc config set {remote}backups.schedule @daily")
+        remote = [client.prefix] if client.prefix else []
+        command = shell_command("lxc config set", *remote, "backups.schedule", "@daily")
+        echo(f"To back up everything each day, run: {command}")
 
 
 @target.command("list")
@@ -261,7 +262,7 @@ def _maintenance_command(action: str, doing: str, done: str, help: str) -> None:
     @click.argument("name")
     def command(directory: str | None, name: str) -> None:
         run_operation(Client(state_directory(directory)), doing, "POST", _url(name), {"action": action})
-        click.echo(done)
+        echo(done)
 
 
 _maintenance_command(

@@ -7,12 +7,13 @@ from urllib.parse import quote, urlencode
 import click
 
 from lxdnode.drivers.config import format_size
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.cli.arguments import current_project, project_option, report_change
 from lxdnode.node.cli.backup_recovery import recover
 from lxdnode.node.cli.backup_targets import follow, run_operation, target
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import confirm, escape_unprintable, format_option, format_time, show, yes_option
+from lxdnode.node.cli.output import confirm, echo, escape_unprintable, format_option, format_time, show, yes_option
 
 _BACKUPS = "/1.0/offsite-backups"
 _SEE_LIST = 'See "lxd-node backup list"'
@@ -68,15 +69,15 @@ def status(directory: str | None, style: str, project: str | None) -> None:
     show(rows, columns, style)
     for row in rows:
         if row["status"] == "OK" and row["message"]:
-            click.echo(f"Note: {_label(row)}: {escape_unprintable(row['message'])}", err=True)
+            echo(f"Note: {_label(row)}: {escape_unprintable(row['message'])}", err=True)
     for line in dict.fromkeys(f"{_label(row)} uses {data}" for row in rows for data in row["uncovered"]):
-        click.echo(f"Not in any backup: {escape_unprintable(line)}", err=True)
+        echo(f"Not in any backup: {escape_unprintable(line)}", err=True)
     problems: dict[str, list[str]] = {}
     for row in rows:
         if row["status"] not in _PROTECTED:
             problems.setdefault(row["message"], []).append(_whole_label(row))
     for message, labels in problems.items():
-        click.echo(f"{', '.join(dict.fromkeys(labels))}: {escape_unprintable(message)}", err=True)
+        echo(f"{', '.join(dict.fromkeys(labels))}: {escape_unprintable(message)}", err=True)
     if problems:
         raise click.exceptions.Exit(1)
 
@@ -158,7 +159,7 @@ def _back_up(client: Client, subjects: list[dict[str, Any]], destination: str, i
     def report(subject: dict[str, Any], error: ApiError) -> None:
         nonlocal failures
         failures += 1
-        click.echo(f"Error: cannot back up {_whole_label(subject)}: {escape_unprintable(str(error))}", err=True)
+        echo(f"Error: cannot back up {_whole_label(subject)}: {escape_unprintable(str(error))}", err=True)
 
     for subject in subjects:
         query = {"project": subject["project"] or "default"}
@@ -173,7 +174,7 @@ def _back_up(client: Client, subjects: list[dict[str, Any]], destination: str, i
         try:
             done = follow(client, f"backing up {_whole_label(subject)}", operation)
             others = sorted([subject["name"], *done["group"]]) if subject.get("stack") else done["group"]
-            click.echo(f"Backed up {_whole_label(subject)}{_with_group(others)} as {', '.join(done['backups'])}")
+            echo(f"Backed up {_whole_label(subject)}{_with_group(others)} as {', '.join(done['backups'])}")
         except ApiError as error:
             report(subject, error)
     return failures
@@ -266,7 +267,7 @@ def _choose(
                 if (volume["pool"], volume["name"]) == (pool, own):
                     newest.setdefault(volume["location"], (row, volume["id"]))
     if of_stack and newest:
-        click.echo(escape_unprintable(f'Note: "{name}" is also a stack, which "restore --stack" restores'), err=True)
+        echo(escape_unprintable(f'Note: "{name}" is also a stack, which "restore --stack" restores'), err=True)
     elif of_stack:
         newest[""] = (of_stack, "")
     if not newest:
@@ -278,7 +279,7 @@ def _choose(
         )
     row, volume_id = newest.get(member or "") or next(iter(newest.values()))
     if row["status"] == "Suspect":
-        click.echo("Warning: the repository is damaged, so this backup may not be readable", err=True)
+        echo("Warning: the repository is damaged, so this backup may not be readable", err=True)
     return row, volume_id
 
 
@@ -366,13 +367,13 @@ def restore(
     url = _action_url(client, row, "restore", member)
     plan = run_operation(client, "planning", "POST", url, body | {"dry_run": True})["plan"]
     shown_id = row["id"].partition("-")[0] if is_stack else row["id"]
-    click.echo(f"Backup {shown_id} of {format_time(row['created_at'])}:")
+    echo(f"Backup {shown_id} of {format_time(row['created_at'])}:")
     for change in plan:
-        click.echo(escape_unprintable(f"  {_describe(change)}"))
+        echo(escape_unprintable(f"  {_describe(change)}"))
         for warning in change["warnings"]:
-            click.echo(escape_unprintable(f"    Warning: {warning}"))
+            echo(escape_unprintable(f"    Warning: {warning}"))
         for note in change.get("notes", ()):
-            click.echo(escape_unprintable(f"    Note: {note}"))
+            echo(escape_unprintable(f"    Note: {note}"))
     if dry_run:
         return
     is_risky = any(one["action"] == "overwrite" or one["used_by"] or one["warnings"] for one in plan)
@@ -385,11 +386,11 @@ def restore(
     what = f"stack {new_name or name}" if is_stack else path or new_name or name
     report_change(f"Restored {what}{_with_group(others)}", plan[0]["project"])
     if started := [change["name"] for change in instances if change["starts"]]:
-        click.echo(escape_unprintable(f"Started {', '.join(started)}"))
+        echo(escape_unprintable(f"Started {', '.join(started)}"))
     elif others:
-        click.echo(escape_unprintable(f"Start them in this order: {', '.join(group)}"))
+        echo(escape_unprintable(f"Start them in this order: {', '.join(group)}"))
     if done.get("snapshot"):
-        click.echo(f"What it has overwritten is in the snapshots named {done['snapshot']}")
+        echo(f"What it has overwritten is in the snapshots named {done['snapshot']}")
 
 
 def _describe(change: dict[str, Any]) -> str:
@@ -433,17 +434,18 @@ def test(
     row = _choose(client, project, name, id, source)[0]
     if row["kind"] == "stack":
         services = ", ".join(sorted([row["name"], *row["group"]]))
+        restore = shell_command("lxd-node backup restore", name, flags="--name NAME --start")
         raise ApiError(
             f'"{name}" is a stack, and a test runs in one instance. Name one of {services}, or try the whole stack '
-            f'with "lxd-node backup restore {name} --name NAME --start"'
+            f'with "{restore}"'
         )
     body = {"command": shlex.join(command), "timeout": timeout}
     result = run_operation(
         client, f"testing {escape_unprintable(name)}", "POST", _action_url(client, row, "test"), body
     )
     for line in result["output"].splitlines():
-        click.echo(escape_unprintable(line))
-    click.echo(f"Backup {row['id']} of {_label(row)} has passed the test")
+        echo(escape_unprintable(line))
+    echo(f"Backup {row['id']} of {_label(row)} has passed the test")
 
 
 @backup.command()
@@ -459,4 +461,4 @@ def delete(directory: str | None, yes: bool, id: str) -> None:
     effect = f"Backup {row['id']} on {row['target']} has {objects} as of {format_time(row['created_at'])}"
     confirm(client, "Permanently delete this backup?", yes, effect=effect)
     run_operation(client, "deleting", "DELETE", url)
-    click.echo(f"Deleted backup {row['id']} of {_label(row)}{_with_group(row['group'])}")
+    echo(f"Deleted backup {row['id']} of {_label(row)}{_with_group(row['group'])}")

@@ -7,7 +7,7 @@ import click
 
 from lxdnode.node.cli.client import Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import confirm, yes_option
+from lxdnode.node.cli.output import confirm, echo, yes_option
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 _EFFECT = "The present key will be deleted. Clients that have pinned its certificate must accept the new one"
@@ -31,7 +31,7 @@ def certificate(directory: str | None, certificate: Path, key: Path, member: str
     client = Client(state_directory(directory))
     confirm(client, f"Replace the certificate of {member or 'the server'}?", yes, effect=_EFFECT, is_routine=True)
     client.request("PUT", path, {"certificate": _text(certificate), "key": _text(key)})
-    click.echo("The certificate was replaced")
+    echo("The certificate was replaced")
 
 
 @click.command("certificate")
@@ -48,7 +48,7 @@ def cluster_certificate(directory: str | None, certificate: Path, key: Path, yes
     client = Client(state_directory(directory))
     confirm(client, "Replace the cluster's certificate?", yes, effect=_EFFECT, is_routine=True)
     client.request("PUT", "/1.0/cluster/certificate", body)
-    click.echo("The cluster's certificate was replaced")
+    echo("The cluster's certificate was replaced")
 
 
 def _text(path: Path) -> str:

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from lxdnode.node.cli.output import escape_unprintable
+from lxdnode.drivers.suggestions import shell_command
+from lxdnode.node.cli.output import echo, escape_unprintable
 
 if TYPE_CHECKING:
     import ssl
@@ -193,14 +194,14 @@ class Client:
             except ApiError as error:
                 if not interrupted.is_set():
                     raise
-                click.echo(escape_unprintable(f"Error: {error}"), err=True)
+                echo(escape_unprintable(f"Error: {error}"), err=True)
                 raise KeyboardInterrupt from None
         if not interrupted.is_set():
             return envelope
         if envelope.get("type") == "async":
             self._cancel(envelope["operation"])
         else:
-            click.echo("The request was carried out before it could be cancelled", err=True)
+            echo("The request was carried out before it could be cancelled", err=True)
         raise KeyboardInterrupt
 
     @contextmanager
@@ -223,10 +224,11 @@ class Client:
             self._decoded("DELETE", operation, None)
         except ApiError as error:
             id = operation.rpartition("/")[2]
-            outcome = f"The operation was not cancelled: {error}. See: lxc operation show {self.prefix}{id}"
+            command = shell_command("lxc operation show", self.prefix + id)
+            outcome = f"The operation was not cancelled: {error}. See: {command}"
         else:
             outcome = "The operation was cancelled"
-        click.echo(escape_unprintable(outcome), err=True)
+        echo(escape_unprintable(outcome), err=True)
 
     def _decoded(self, method: str, path: str, body: object, headers: Mapping[str, str] | None = None) -> Any:
         data = body if isinstance(body, bytes | Iterator) or body is None else json.dumps(body).encode()
@@ -309,10 +311,8 @@ class Client:
                 'If it was replaced, compare its fingerprint with "lxc info" on a member, and add the remote again'
             )
         if self._https:
-            return (
-                f"No response from the {self}: {error}. "
-                f'If that member is down, use another: "lxc remote set-url {self._https.name} ADDRESS"'
-            )
+            command = shell_command("lxc remote set-url", self._https.name, "ADDRESS")
+            return f'No response from the {self}: {error}. If that member is down, use another: "{command}"'
         if _is_denied(error):
             return f"{self.socket}: {error}. Run this as root, or as a member of the socket's group (lxd-node)"
         advice = "Is the daemon running? (systemctl start lxd-node, or lxd-node daemon)"

@@ -12,7 +12,7 @@ from lxdnode.node.cli import recovery
 from lxdnode.node.cli.certificates import cluster_certificate
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import confirm, format_option, progress, show, show_dropped, yes_option
+from lxdnode.node.cli.output import confirm, echo, format_option, progress, show, show_dropped, yes_option
 from lxdnode.node.settings.addresses import with_port
 from lxdnode.node.tls.fingerprint import fingerprint_of_pem
 
@@ -46,7 +46,7 @@ def list_members(directory: str | None, style: str) -> None:
     show(rows, _LIST, style)
     if style == "table" and len(rows) > 1:
         try:
-            click.echo(_fault_tolerance(client.request("GET", "/internal/cluster/status")))
+            echo(_fault_tolerance(client.request("GET", "/internal/cluster/status")))
         except ApiError as error:
             if error.code != 403:  # Every client may see the members, but only administrators the state of Raft.
                 raise
@@ -89,10 +89,10 @@ def status(directory: str | None, style: str) -> None:
         store = response["store"]
         leader, level = response["leader"] or "(none)", store["level"]
         role = "standalone server" if leader == _STANDALONE else f"leader {leader}"
-        click.echo(f"{role}, term {store['term']}, index {store['applied']}, schema version {level}")
+        echo(f"{role}, term {store['term']}, index {store['applied']}, schema version {level}")
     show(response["members"], _STATUS, style)
     if style == "table":
-        click.echo('To see the problems of the cluster, run "lxd-node status".')
+        echo('To see the problems of the cluster, run "lxd-node status".')
 
 
 def _fault_tolerance(response: dict[str, Any]) -> str:
@@ -115,7 +115,7 @@ def leader(directory: str | None) -> None:
     name = Client(state_directory(directory)).request("GET", "/internal/cluster/status")["leader"]
     if not name:
         raise ApiError("the cluster has no leader now: a majority of its voters is not reachable")
-    click.echo(name)
+    echo(name)
 
 
 @cluster.command()
@@ -160,13 +160,13 @@ def join(
     else:
         body = _with_password(client, with_port(token), body, given["password"], given["fingerprint"])
     if _is_in_cluster(directory, body["cluster_certificate"]):
-        click.echo(f"this server is already a member of the cluster at {body['cluster_address']}")
+        echo(f"this server is already a member of the cluster at {body['cluster_address']}")
         return
     if "cluster_token" in body and not witness:
         body["member_config"] = member_config + choose_disk(client, token, member_config)
     with progress("joining"):
         client.request("PUT", "/1.0/cluster", body)
-    click.echo(f"{body['server_name']} is now a member of the cluster at {body['cluster_address']}")
+    echo(f"{body['server_name']} is now a member of the cluster at {body['cluster_address']}")
 
 
 def _member_config(entity: str, options: tuple[str, ...]) -> Iterator[dict[str, str]]:
@@ -222,7 +222,7 @@ def remove(directory: str | None, name: str, force: bool, yes: bool) -> None:
     confirm(client, f"Remove {name} from the cluster?", yes, effect=effect, is_routine=not force)
     with progress("removing"):
         client.request("DELETE", path + ("?force=1" if force else ""))
-    click.echo(f"{name} was removed")
+    echo(f"{name} was removed")
 
 
 @cluster.command()
@@ -241,7 +241,7 @@ def leave(directory: str | None, yes: bool) -> None:
     confirm(client, "Make it a standalone server?", yes, effect=effect, is_routine=True)
     with progress("leaving"):
         client.request("PUT", "/1.0/cluster", {"enabled": False})
-    click.echo(
+    echo(
         "This server is now standalone and has kept all its data. Use lxd-node adopt to recover anything that is "
         "not listed"
     )

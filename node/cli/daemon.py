@@ -12,7 +12,7 @@ import click
 
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.command_setup import INSTALL_DAEMON
-from lxdnode.node.cli.output import progress
+from lxdnode.node.cli.output import echo, progress
 from lxdnode.node.errors import NodeError
 from lxdnode.node.version import LXD_VERSION
 
@@ -94,4 +94,4 @@ def version() -> None:
     """Print the version of lxd-node and of the LXD API that it implements."""
     import importlib.metadata  # Slow to import, and no other command needs it.
 
-    click.echo(f"lxd-node {importlib.metadata.version('lxd-node')} (API of LXD {LXD_VERSION})")
+    echo(f"lxd-node {importlib.metadata.version('lxd-node')} (API of LXD {LXD_VERSION})")

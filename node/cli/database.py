@@ -10,6 +10,7 @@ import msgspec
 from lxdnode.node.cli.client import ApiError, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.history import collect, history_options, print_history
+from lxdnode.node.cli.output import echo
 from lxdnode.node.errors import Invalid
 from lxdnode.node.history import queries
 from lxdnode.node.records.schema_version import check_not_too_old, check_stored_version
@@ -32,9 +33,9 @@ def verify(directory: str | None, backup: Path | None) -> None:
     """Read the database, or the file BACKUP, and verify all checksums."""
     contents = _read(directory, backup)
     identity, documents = contents.identity, sum(1 for _ in _records(contents))
-    click.echo(f"cluster {identity.cluster}, epoch {identity.epoch}, member {identity.member}")
-    click.echo(f"entries up to {contents.position.index} of term {contents.position.term}, {contents.commit} committed")
-    click.echo(f"{documents} records, digest {contents.state.digest()}")
+    echo(f"cluster {identity.cluster}, epoch {identity.epoch}, member {identity.member}")
+    echo(f"entries up to {contents.position.index} of term {contents.position.term}, {contents.commit} committed")
+    echo(f"{documents} records, digest {contents.state.digest()}")
 
 
 @store.command()

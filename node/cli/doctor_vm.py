@@ -10,6 +10,7 @@ from typing import Any
 from urllib.parse import quote
 
 from lxdnode.drivers.linux.timeouts import scaled_timeout
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.cli.client import ApiError, Client
 
 SERVER = "https://images.lxd.canonical.com"
@@ -210,7 +211,8 @@ class Trial:
                 if image.get("cached") and (image.get("update_source") or {}).get("alias") == ALIAS:
                     self._client.request("DELETE", url)
         except ApiError as error:
-            raise ApiError(f"Failed to clean up: {error}. Run: lxc delete --force {self._name}") from error
+            command = shell_command("lxc delete --force", self._name)
+            raise ApiError(f"Failed to clean up: {error}. Run: {command}") from error
 
     def _delete(self) -> None:
         try:

@@ -6,6 +6,7 @@ from urllib.parse import quote
 
 import click
 
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.cli import stacks
 from lxdnode.node.cli.addresses import ADDRESSES
 from lxdnode.node.cli.arguments import project_option, report_change
@@ -13,6 +14,7 @@ from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import (
     confirm,
+    echo,
     endpoint_cells,
     escape_unprintable,
     format_option,
@@ -47,12 +49,12 @@ def list_instances(directory: str | None, style: str) -> None:
     show(_without_stacks_in_groups(cells) if style == "table" else cells, _COLUMNS, style)
     bound = [f"{row['project']}/{row['name']}: {phrase}" for row in rows for phrase in row.get("bound_addresses", ())]
     if bound and style == "table":
-        click.echo("These addresses would not follow their instance to another member:")
+        echo("These addresses would not follow their instance to another member:")
         for line in bound:
-            click.echo(f"  {escape_unprintable(line)}")
+            echo(f"  {escape_unprintable(line)}")
     left = list({(copy["project"], copy["name"]): copy for row in rows for copy in row["diverged"]}.values())
     if left and style == "table":
-        click.echo('Failovers have left writes behind that the instances lack. See "lxd-node failover diverged":')
+        echo('Failovers have left writes behind that the instances lack. See "lxd-node failover diverged":')
         _show_copies(left, "table", "project", "instances")
 
 
@@ -101,11 +103,11 @@ def force(directory: str | None, project: str, yes: bool, copy: str, name: str) 
         raise ApiError(f'Project "{project}" has no stack or instance "{name}" with cluster.failover=true')
     name = status["name"]
     if status["group"]:
-        click.echo(f"{name} fails over together with {', '.join(status['group'])}, so all of them stop.")
+        echo(f"{name} fails over together with {', '.join(status['group'])}, so all of them stop.")
     if status["copies"]:
         copy = _choose_copy(status, copy, may_ask=not yes)
     elif status["replica_taken_at"]:
-        click.echo(
+        echo(
             f"The replica on {status['standby']} is from {format_time(status['replica_taken_at'])}. "
             f"Unless {status['location']} can still send them, the writes of the last {status['replica_age']} seconds "
             "will be missing. They then stay on that member as diverged data."
@@ -117,16 +119,16 @@ def force(directory: str | None, project: str, yes: bool, copy: str, name: str) 
     status = client.request("GET", _url(project, name, "state"))["failover"]
     data = "the replica's data" if status["last_failover"]["lost_since"] else "all of its data"
     data = f"the data of {copy}" if copy else data
-    click.echo(f"{name} of project {project} is now on {status['location']}, with {data}")
+    echo(f"{name} of project {project} is now on {status['location']}, with {data}")
     if status["group"]:
-        click.echo(f"{', '.join(status['group'])} failed over with it")
+        echo(f"{', '.join(status['group'])} failed over with it")
 
 
 def _choose_copy(status: dict[str, Any], given: str, *, may_ask: bool) -> str:
     """List the copies from which an instance can start, and return the name that was given or that the user enters."""
-    click.echo(f"{status['location']} is offline, and no replica can take over. These older copies exist:")
+    echo(f"{status['location']} is offline, and no replica can take over. These older copies exist:")
     _show_copies(status["copies"], "table", "type")
-    click.echo(f"The others are kept, and so is the data on {status['location']} if it returns.")
+    echo(f"The others are kept, and so is the data on {status['location']} if it returns.")
     if given:
         return given
     usable = [copy["name"] for copy in status["copies"] if not copy["problem"]]
@@ -177,9 +179,9 @@ def open_diverged(directory: str | None, project: str, name: str) -> None:
     volumes = f", with the custom volumes {', '.join(copy['volumes'])}," if copy["volumes"] else ""
     report_change(f"Opened {', '.join(copy['opens_as']) or name} on {copy['location']}{volumes}", project)
     if copy["opens_as"]:
-        flag = "" if project == "default" else f" --project {project}"
-        example = f"lxc file pull -r {copy['opens_as'][0]}/PATH .{flag}"
-        click.echo(f"Nothing was started. To copy files out of a stopped container and its volumes, run: {example}")
+        option = "" if project == "default" else project
+        example = shell_command("lxc file pull -r", f"{copy['opens_as'][0]}/PATH", ".", project=option)
+        echo(f"Nothing was started. To copy files out of a stopped container and its volumes, run: {example}")
 
 
 @diverged.command("discard")
@@ -228,14 +230,14 @@ def drain(directory: str | None) -> None:
                     client.request("POST", url("failover"), {})
                 if client.request("GET", url("state"))["failover"]["location"] == status["location"]:
                     raise ApiError(f'Instance "{status["name"]}" did not start on its standby, and has come back')
-                click.echo(f"Moved {names} of project {status['project']}")
+                echo(f"Moved {names} of project {status['project']}")
         except ApiError as error:
             errors.append(str(error))
     for held in client.request("GET", ADDRESSES):
         try:
             if (held["location"], held["status"]) == (server["environment"]["server_name"], "Protected"):
                 client.request("POST", f"{ADDRESSES}/{held['address']}", {})
-                click.echo(f"Moved the address {held['address']}")
+                echo(f"Moved the address {held['address']}")
         except ApiError as error:
             errors.append(str(error))
     if errors:

@@ -11,7 +11,7 @@ import yaml
 
 from lxdnode.node.cli.client import Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import escape_unprintable, format_option, format_time, show
+from lxdnode.node.cli.output import echo, escape_unprintable, format_option, format_time, show
 
 _COLUMNS = ("index", "time", "author", "member", "action")
 _PAGE = 1000
@@ -89,7 +89,7 @@ def revert(outer_directory: str | None, /, directory: str | None, id: str) -> No
     """
     client = Client(state_directory(directory or outer_directory))
     client.request("POST", f"/1.0/history/{quote(id, safe='')}/revert")
-    click.echo(f"Reverted change {id}")
+    echo(f"Reverted change {id}")
 
 
 def collect(fetch_page: Callable[[dict[str, str]], Any], wanted: dict[str, Any]) -> Iterator[dict[str, Any]]:
@@ -148,7 +148,7 @@ def print_history(rows: Iterator[dict[str, Any]], style: str, diff: bool) -> Non
         show(list(rows), _COLUMNS, style)
     elif diff:
         for row in rows:
-            click.echo(_format_diff(row))
+            echo(_format_diff(row))
     else:
         show([_table_row(row) for row in rows], _COLUMNS, style)
 

@@ -8,11 +8,12 @@ from typing import Any
 import click
 import yaml
 
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.cli import init_questions, installed_lxd, pool_source, preseed, storage_drivers
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.init_questions import DEFAULT_PORT, OVERLAY, PREALLOCATED, TRASH_DAYS
-from lxdnode.node.cli.output import progress
+from lxdnode.node.cli.output import echo, progress
 from lxdnode.node.cli.storage_drivers import Drivers
 from lxdnode.node.settings.keys import (
     HEALING_THRESHOLD,
@@ -173,13 +174,13 @@ def init(
     with progress("setting up"):
         preseed.apply(client, document)
     if recommended:
-        click.echo(_summary(document, free))
+        echo(_summary(document, free))
     # For a script, --auto is as silent as LXD's.
     if not from_yaml and (not (auto or minimal) or sys.stderr.isatty()):
         for note in limitations(document, drivers):
-            click.echo(f"Note: {note}", err=True)
+            echo(f"Note: {note}", err=True)
     if hint := installed_lxd.client_hint(client.socket):
-        click.echo(hint, err=True)
+        echo(hint, err=True)
 
 
 def _defaults(client: Client, options: _AutoOptions) -> preseed.Preseed:
@@ -251,8 +252,8 @@ def _summary(document: preseed.Preseed, free: int) -> str:
     place = pool["config"].get("source") or f"a preallocated file of {pool['config']['size']}"
     lines = [f'Storage: the {pool["driver"]} pool "{pool["name"]}", in {place}']
     if "size" in pool["config"]:
-        target = f" --target {document['cluster']['server_name']}" if "cluster" in document else ""
-        command = f"lxc storage set {pool['name']} size=SIZE{target}"
+        target = document["cluster"]["server_name"] if "cluster" in document else ""
+        command = shell_command("lxc storage set", pool["name"], "size=SIZE", target=target)
         lines.append(f"         The disk had {free >> 30}GiB free. To grow the pool, run: {command}")
     lines += [
         f'Network: the overlay "{OVERLAY}". Reach its instances through a proxy device or an external address',

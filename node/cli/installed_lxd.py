@@ -5,6 +5,7 @@ from collections.abc import Collection
 from itertools import count
 from pathlib import Path
 
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.cli.client import DEFAULT_DIRECTORY
 
 STATE_DIRECTORIES = (Path("/var/lib/lxd"), Path("/var/snap/lxd/common/lxd"))
@@ -25,8 +26,9 @@ def client_hint(socket: Path) -> str:
     default = Path(os.environ.get("LXD_DIR") or STATE_DIRECTORIES[0]) / "unix.socket"
     if socket.parent != Path(DEFAULT_DIRECTORY) or os.path.realpath(default) == os.path.realpath(socket):
         return ""
+    command = shell_command("lxc remote add lxd-node", f"unix://{socket}")
     return (
         f"lxc connects to {default} by default, which is not this server. To use lxd-node, run as each user:\n"
-        f"  lxc remote add lxd-node unix://{socket}\n"
+        f"  {command}\n"
         "  lxc remote switch lxd-node"
     )

@@ -7,7 +7,7 @@ import click
 from lxdnode.node.cli.arguments import project_option
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import escape_unprintable, format_option, show
+from lxdnode.node.cli.output import echo, escape_unprintable, format_option, show
 
 
 @click.command()
@@ -33,4 +33,4 @@ def health(directory: str | None, project: str, style: str, name: str) -> None:
     show(rows, ("name", "status", "failures", "message"), style)
     if name and style == "table":
         for line in rows[0]["output"].splitlines():
-            click.echo(escape_unprintable(line))
+            echo(escape_unprintable(line))

@@ -5,11 +5,13 @@ from urllib.parse import quote
 
 import click
 
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.cli.arguments import parse_settings
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import (
     confirm,
+    echo,
     escape_unprintable,
     format_option,
     object_format_option,
@@ -64,7 +66,8 @@ def add(directory: str | None, name: str, type: str, settings: tuple[str, ...]) 
     body = {"name": name, "type": type, "config": _with_secrets(config)}
     client = Client(state_directory(directory))
     client.request("POST", _ALL, body)
-    click.echo(f"Added channel {name}. To try it, run: lxd-node notification test {client.prefix}{name}")
+    command = shell_command("lxd-node notification test", client.prefix + name)
+    echo(f"Added channel {name}. To try it, run: {command}")
 
 
 @notification.command("set")
@@ -107,10 +110,10 @@ def test(directory: str | None, target: str, name: str | None) -> int:
         try:
             location = client.request("POST", f"{_url(one)}/test?target={quote(target, safe='')}")["location"]
         except ApiError as error:
-            click.echo(f"Error: {escape_unprintable(str(error))}", err=True)
+            echo(f"Error: {escape_unprintable(str(error))}", err=True)
             exit_code = 1
         else:
-            click.echo(f"Sent a test message to {one}" + ("" if location == "none" else f" from {location}"))
+            echo(f"Sent a test message to {one}" + ("" if location == "none" else f" from {location}"))
     return exit_code
 
 

@@ -11,7 +11,7 @@ from lxdnode.drivers.oci.reference import Reference
 from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import escape_unprintable, format_option, show
+from lxdnode.node.cli.output import echo, escape_unprintable, format_option, show
 
 _CLEAR_LINE = "\r\x1b[K"
 
@@ -36,7 +36,7 @@ def pull(directory: str | None, project: str, aliases: tuple[str, ...], auto_upd
     }
     client = Client(state_directory(directory))
     result = wait_with_progress(client, client.start("POST", f"/1.0/images?{urlencode({'project': project})}", body))
-    click.echo(f"Image imported into project {project} with fingerprint: {result['fingerprint']}")
+    echo(f"Image imported into project {project} with fingerprint: {result['fingerprint']}")
 
 
 def image_source(text: str) -> dict[str, str]:

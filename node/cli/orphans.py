@@ -7,7 +7,7 @@ import click
 
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import confirm, progress, yes_option
+from lxdnode.node.cli.output import confirm, echo, progress, yes_option
 
 _dry_run = click.option("--dry-run", is_flag=True, help="Only show what would be done.")
 _names = click.argument("names", nargs=-1, metavar="[NAME]...")
@@ -30,7 +30,7 @@ def adopt(directory: str | None, dry_run: bool, yes: bool, names: Sequence[str])
     client = Client(state_directory(directory))
     selected = _choose(client, names)
     for item in selected:
-        click.echo(f"{item['name']}: {item['source'] or 'not possible, ' + item['problem']}")
+        echo(f"{item['name']}: {item['source'] or 'not possible, ' + item['problem']}")
     adoptable = [item["name"] for item in selected if not item["problem"]]
     if dry_run or not adoptable:
         return
@@ -51,7 +51,7 @@ def forget(directory: str | None, dry_run: bool, yes: bool, names: Sequence[str]
     client = Client(state_directory(directory))
     selected = _choose(client, names)
     for item in selected:
-        click.echo(item["name"])
+        echo(item["name"])
     if dry_run or not selected:
         return
     if not names:
@@ -97,6 +97,6 @@ def _run_action(client: Client, action: str, names: list[str]) -> None:
     with progress(action):
         done = client.request("POST", f"/internal/unknown/{action}", {"names": names})
     failed = [f"{item['name']}: {item['problem']}" for item in done if item["problem"]]
-    click.echo(f"{len(done) - len(failed)} done")
+    echo(f"{len(done) - len(failed)} done")
     if failed:
         raise ApiError("; ".join(failed))

@@ -198,6 +198,21 @@ def with_whole_summaries(command: click.Command) -> click.Command:
     return command
 
 
+def echo(text: str = "", *, err: bool = False, nl: bool = True) -> None:
+    """Print text like `click.echo`, but escape the control characters other than tabs and line breaks.
+
+    Use this for any text that has parts from a server or a tenant, which could otherwise control the terminal.
+    """
+    click.echo("\t".join(map(_escape_within_lines, text.split("\t"))), err=err, nl=nl)
+
+
+def show_error(error: click.ClickException) -> None:
+    """Print an error as click does, but escaped, because the error may quote a server's text."""
+    text = io.StringIO()
+    error.show(text)
+    echo(text.getvalue(), err=True, nl=False)
+
+
 def _escape_within_lines(text: str) -> str:
     return "\n".join(map(escape_unprintable, text.split("\n")))
 

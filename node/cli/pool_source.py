@@ -9,7 +9,7 @@ import click
 
 from lxdnode.drivers.config import format_size
 from lxdnode.node.cli.client import ApiError, Client
-from lxdnode.node.cli.output import escape_unprintable
+from lxdnode.node.cli.output import echo, escape_unprintable
 
 _FILE = "file"
 _MIN_GIB = 5
@@ -46,9 +46,9 @@ def ask(client: Client, pool: str, *, is_preallocated: bool) -> dict[str, str]:
     """
     directory = client.socket.parent
     disks = _free_disks(client)
-    click.echo("These disks look unused:" if disks else "No unused disk was found.")
+    echo("These disks look unused:" if disks else "No unused disk was found.")
     for disk in disks:
-        click.echo(escape_unprintable(f"  {disk['path']}  {format_size(disk['size'])}  {disk['model']}".rstrip()))
+        echo(escape_unprintable(f"  {disk['path']}  {format_size(disk['size'])}  {disk['model']}".rstrip()))
     kind = "preallocated" if is_preallocated else "sparse"
     question = escape_unprintable(f'Disk for the storage pool "{pool}", or "{_FILE}" for a {kind} file in {directory}')
     while True:

@@ -9,6 +9,7 @@ from lxdnode.drivers.config import is_false, is_true
 from lxdnode.node.cli.arguments import parse_settings
 from lxdnode.node.cli.client import Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
+from lxdnode.node.cli.output import echo
 
 _OWN_NETWORK = "overlay0"
 
@@ -51,7 +52,7 @@ def create(directory: str | None, config: tuple[str, ...], pool: str | None, net
     client.request("POST", "/1.0/projects", body)
     if has_networks:
         _add_overlay(client, name, network)
-    click.echo(f"Created project {name}, with root disks in {pool} and NICs on {network}")
+    echo(f"Created project {name}, with root disks in {pool} and NICs on {network}")
 
 
 def _add_overlay(client: Client, project: str, network: str) -> None:

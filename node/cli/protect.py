@@ -10,7 +10,7 @@ from lxdnode.node.cli import stacks
 from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import escape_unprintable, progress
+from lxdnode.node.cli.output import echo, escape_unprintable, progress
 
 ADDRESS_HELP = "An unused address of the members' subnet, at which clients reach the published ports wherever they run."
 
@@ -50,9 +50,9 @@ def finish(client: Client, project: str, operation: str) -> None:
     lines = [f"  {line}" for line in result["summary"]]
     lines += ["What it costs:", *(f"  {line}" for line in result["costs"])] if result["costs"] else []
     for line in lines:
-        click.echo(escape_unprintable(line))
+        echo(escape_unprintable(line))
     for warning in result["warnings"]:
-        click.echo(escape_unprintable(f"Warning: {warning}"), err=True)
+        echo(escape_unprintable(f"Warning: {warning}"), err=True)
 
 
 def switch_off(client: Client, project: str, instance: str, *, deletes_address: bool = False) -> None:
@@ -60,12 +60,12 @@ def switch_off(client: Client, project: str, instance: str, *, deletes_address: 
     before = client.request("GET", _url(project, instance))
     client.request("DELETE", _url(project, instance, addresses=str(deletes_address).lower()))
     report_change(f"Switched off the failover of {', '.join(before['instances'])}", project)
-    click.echo("  The backups and their schedule are kept. To end the schedule, set backups.schedule=@never")
+    echo("  The backups and their schedule are kept. To end the schedule, set backups.schedule=@never")
     for fixed in before["addresses"]:
         outcome = "no longer leads here" if deletes_address else 'is kept. "unprotect --delete-address" deletes it'
-        click.echo(escape_unprintable(f"  The address {fixed['address']} {outcome}"))
+        echo(escape_unprintable(f"  The address {fixed['address']} {outcome}"))
     if deletes_address and before["addresses"] and before["stack"]:
-        click.echo('  If the stack is from a Compose file, "lxd-node compose up" publishes its ports on its host')
+        echo('  If the stack is from a Compose file, "lxd-node compose up" publishes its ports on its host')
 
 
 @click.command()

@@ -10,7 +10,7 @@ import click
 
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import confirm, escape_unprintable, progress, show_dropped, yes_option
+from lxdnode.node.cli.output import confirm, echo, escape_unprintable, progress, show_dropped, yes_option
 
 
 @click.command("set-addresses")
@@ -39,7 +39,7 @@ def set_addresses(directory: str | None, pairs: tuple[str, ...]) -> None:
     lines += [f"Note: {note}" for note in result["notes"]]
     lines.append('Run the same command on every other member. Then check the cluster with "lxd-node status".')
     for line in lines:
-        click.echo(escape_unprintable(line))
+        echo(escape_unprintable(line))
 
 
 @click.command()
@@ -62,16 +62,12 @@ def recover(directory: str | None, yes: bool) -> None:
     with progress("comparing the survivors"):
         result = client.request("POST", "/internal/cluster/recover")
     compared = ", ".join(result["asked"]) or "no other member responded"
-    click.echo(f"This member is writable in epoch {result['epoch']}; compared with: {compared}")
-    click.echo(
-        f"All log entries up to {result['index']} are kept. Entries that only the lost members had may be missing."
-    )
+    echo(f"This member is writable in epoch {result['epoch']}; compared with: {compared}")
+    echo(f"All log entries up to {result['index']} are kept. Entries that only the lost members had may be missing.")
     if result["index"] > result["commit"]:
         first = result["commit"] + 1
-        click.echo(
-            f"Entries {first} to {result['index']} may never have been acknowledged to a client, but are now applied."
-        )
-    click.echo(f"The previous database was saved in {result['kept']}")
+        echo(f"Entries {first} to {result['index']} may never have been acknowledged to a client, but are now applied.")
+    echo(f"The previous database was saved in {result['kept']}")
 
 
 @click.command()
@@ -86,7 +82,7 @@ def backup(directory: str | None, file: Path) -> None:
                 opened.write(data)
         except OSError as error:
             raise ApiError(f"{file}: {error.strerror}") from error
-    click.echo(f"{file}: {len(data)} bytes", err=True)
+    echo(f"{file}: {len(data)} bytes", err=True)
 
 
 def _open_backup_file(file: Path) -> BinaryIO:
@@ -130,16 +126,16 @@ def restore(directory: str | None, file: Path, yes: bool) -> None:
         raise ApiError(f"{file}: {error.strerror}") from error
     plan = client.request("POST", "/internal/cluster/restore?dry_run=1", data)
     role = f"the only cluster member, {plan['name']} at {plan['address']}" if plan["address"] else "standalone"
-    click.echo(escape_unprintable(f"This server will be {role}"))
+    echo(escape_unprintable(f"This server will be {role}"))
     if plan["new_pools"]:
-        click.echo(escape_unprintable(f"Storage pools to be created empty: {', '.join(plan['new_pools'])}"))
+        echo(escape_unprintable(f"Storage pools to be created empty: {', '.join(plan['new_pools'])}"))
     show_dropped(plan["dropped"])
     confirm(client, "Restore the database?", yes, effect=f"All changes made since {file} was written will be lost")
     with progress("restoring"):
         result = client.request("POST", "/internal/cluster/restore", data)
-    click.echo(f"Restored the database to index {result['index']}, in epoch {result['epoch']}")
-    click.echo("Review who is trusted now: lxc config trust list, lxd-node auth list, and core.trust_password")
-    click.echo(f"The previous database was saved in {result['kept']}")
+    echo(f"Restored the database to index {result['index']}, in epoch {result['epoch']}")
+    echo("Review who is trusted now: lxc config trust list, lxd-node auth list, and core.trust_password")
+    echo(f"The previous database was saved in {result['kept']}")
     if result["problems"]:
         raise ApiError(
             f"the database was restored, but this server cannot set up: {'; '.join(result['problems'])}. "

@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 import yaml
 
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.cli.client import ApiError, Remote
 
 LOCAL = "local"
@@ -142,9 +143,8 @@ def switch_hint(context: click.Context, message: str) -> str:
             return ""
     except ApiError:  # `local` works without the configuration.
         return ""
-    return (
-        f'The remote "{named}" is not the default. Before you use a suggested command, run: lxc remote switch {named}'
-    )
+    command = shell_command("lxc remote switch", named)
+    return f'The remote "{named}" is not the default. Before you use a suggested command, run: {command}'
 
 
 def given_directory(context: click.Context | None) -> str | None:

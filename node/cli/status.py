@@ -8,7 +8,7 @@ import click
 from lxdnode.node.cli import remotes
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import endpoint_cells, escape_unprintable, show, with_local_times
+from lxdnode.node.cli.output import echo, endpoint_cells, escape_unprintable, show, with_local_times
 
 _EXIT_RISK, _EXIT_DOWN = 3, 4
 _HEADINGS = {"down": ("DOWN", "red"), "risk": ("AT RISK", "yellow"), "notice": ("FOR INFORMATION", "cyan")}
@@ -69,24 +69,24 @@ def _print(report: dict[str, Any]) -> None:
     if report["unchecked"]:
         click.secho("NOT CHECKED", fg="yellow", bold=True)
         for reason in report["unchecked"].values():
-            click.echo(f"  {escape_unprintable(reason)}\n")
+            echo(f"  {escape_unprintable(reason)}\n")
     elif all(finding["impact"] == "notice" for finding in findings):
         click.secho("Nothing is down, and the checks found no risk.\n", fg="green", bold=True)
     _print_services(report.get("services") or [])
     for name, protection in report["protection"].items():
-        click.echo(f"{name + ':':<10}{protection['status']}. {protection['message']}")
+        echo(f"{name + ':':<10}{protection['status']}. {protection['message']}")
     advice = [one["remedy"] for one in report["findings"]] + [one["message"] for one in report["protection"].values()]
     hint = remotes.switch_hint(click.get_current_context(), ": ".join(advice))
     if hint:
-        click.echo(f"\n{hint}")
+        echo(f"\n{hint}")
 
 
 def _print_incident(incident: dict[str, Any], findings: list[dict[str, Any]]) -> None:
     click.secho(f"  {_readable(incident['story'])}.", bold=True)
     for finding in findings:
         if finding["message"] == incident["story"]:
-            click.echo(f"    Fix: {_readable(finding['remedy'])}")
-    click.echo()
+            echo(f"    Fix: {_readable(finding['remedy'])}")
+    echo()
     for finding in findings:
         if finding["message"] != incident["story"] and finding["code"] != "failed_over":  # The story has those.
             _print_finding(finding, "    ")
@@ -94,8 +94,8 @@ def _print_incident(incident: dict[str, Any], findings: list[dict[str, Any]]) ->
 
 def _print_finding(finding: dict[str, Any], indent: str) -> None:
     where = f"On {', '.join(finding['members'])}: " if finding["members"] else ""
-    click.echo(indent + _readable(where + finding["message"]))
-    click.echo(f"{indent}  Fix: {_readable(finding['remedy'])}\n")
+    echo(indent + _readable(where + finding["message"]))
+    echo(f"{indent}  Fix: {_readable(finding['remedy'])}\n")
 
 
 def _readable(text: str) -> str:
@@ -115,5 +115,5 @@ def _print_services(services: list[dict[str, Any]]) -> None:
     is_default = all(row["project"] == "default" for row in rows)
     show(rows, columns if is_default else ["project", *columns], "table")
     if len(services) > _MAX_SERVICES:
-        click.echo(f"And {len(services) - _MAX_SERVICES} more, which --format=json lists")
-    click.echo()
+        echo(f"And {len(services) - _MAX_SERVICES} more, which --format=json lists")
+    echo()

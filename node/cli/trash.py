@@ -11,6 +11,7 @@ from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import (
     confirm,
+    echo,
     escape_unprintable,
     format_option,
     format_time,
@@ -81,10 +82,10 @@ def restore(directory: str | None, project: str, entry: str, **body: object) -> 
     client = Client(state_directory(directory))
     result = client.request("POST", _url(project, _find(client, project, entry)), body)
     for volume in result["volumes"]:
-        click.echo(escape_unprintable(f"Restored its volume {volume}"))
+        echo(escape_unprintable(f"Restored its volume {volume}"))
     report_change(f"Restored {result['name']}", project)
     for warning in result["warnings"]:
-        click.echo(escape_unprintable(f"Warning: {warning}"), err=True)
+        echo(escape_unprintable(f"Warning: {warning}"), err=True)
 
 
 @trash.command()

@@ -13,7 +13,7 @@ import click
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.history import format_author
-from lxdnode.node.cli.output import ask, escape_unprintable, format_option, format_time, show
+from lxdnode.node.cli.output import ask, echo, escape_unprintable, format_option, format_time, show
 from lxdnode.node.settings.addresses import with_port
 
 _LOCAL_NOTE = (
@@ -45,7 +45,7 @@ def ui(context: click.Context, /, directory: str | None, address: str | None) ->
     site = site_of(client, address)
     if _lacks_accounts(client):
         if not (sys.stdin.isatty() and sys.stdout.isatty()):
-            click.echo(_NO_ACCOUNT, err=True)
+            echo(_NO_ACCOUNT, err=True)
         elif name := ask(client, "Name for an administrator's account with a password (empty for a single login)"):
             try:
                 invite(client, site, {"name": name, "role": "admin"})
@@ -53,11 +53,11 @@ def ui(context: click.Context, /, directory: str | None, address: str | None) ->
             except ApiError as error:
                 if error.code != HTTPStatus.SERVICE_UNAVAILABLE:  # A single login works without quorum.
                     raise
-                click.echo(escape_unprintable(f"Warning: cannot create the account now: {error}"), err=True)
+                echo(escape_unprintable(f"Warning: cannot create the account now: {error}"), err=True)
     link = client.request("POST", "/1.0/logins")
     if link["local"]:
-        click.echo(_LOCAL_NOTE, err=True)
-    click.echo(f"{site}{link['path']}")
+        echo(_LOCAL_NOTE, err=True)
+    echo(f"{site}{link['path']}")
 
 
 def _lacks_accounts(client: Client) -> bool:
@@ -72,16 +72,12 @@ def invite(client: Client, site: str, body: dict[str, Any]) -> None:
     """Request an invitation, and print its link for the server at `site`. What explains it goes to stderr."""
     invitation = client.request("POST", "/1.0/auth/invitations", body)
     for warning in invitation["warnings"]:
-        click.echo(f"Warning: {escape_unprintable(warning)}", err=True)
+        echo(f"Warning: {escape_unprintable(warning)}", err=True)
     role = invitation["role"] and f" as {invitation['role']}"
     expiry = format_time(invitation["expires_at"])
-    click.echo(
-        escape_unprintable(f"Invited {invitation['name']}{role}. The link works once, until {expiry}:"), err=True
-    )
-    click.echo(f"{site}{invitation['path']}")
-    click.echo(
-        f"If the browser warns, the certificate's SHA-256 fingerprint must be {invitation['fingerprint']}", err=True
-    )
+    echo(escape_unprintable(f"Invited {invitation['name']}{role}. The link works once, until {expiry}:"), err=True)
+    echo(f"{site}{invitation['path']}")
+    echo(f"If the browser warns, the certificate's SHA-256 fingerprint must be {invitation['fingerprint']}", err=True)
 
 
 def site_of(client: Client, address: str | None) -> str:

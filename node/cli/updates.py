@@ -7,7 +7,7 @@ import click
 from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import confirm, progress, yes_option
+from lxdnode.node.cli.output import confirm, echo, progress, yes_option
 
 
 @click.command()
@@ -33,6 +33,6 @@ def update(directory: str | None, project: str, name: str, yes: bool, **options:
         result = client.wait(operation, lambda metadata: show(metadata.get("update_progress", "")))
     if result["updated"]:
         report_change(f"Updated {name}", project)
-        click.echo(f"The old version is in the snapshot {result['snapshot']}")
+        echo(f"The old version is in the snapshot {result['snapshot']}")
     else:
-        click.echo(f"{name} is up to date")
+        echo(f"{name} is up to date")

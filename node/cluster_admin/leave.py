@@ -9,6 +9,7 @@ import msgspec
 import structlog
 import trio
 
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.cluster_admin.bootstrap import FIRST_MEMBER_ID, new_cluster_id
 from lxdnode.node.cluster_admin.raft_supervisor import RaftSupervisor
 from lxdnode.node.cluster_admin.resource_hooks import ResourceManagers
@@ -107,7 +108,8 @@ class ClusterLeave:
                 raise Invalid("This server is not in a cluster")
             if not self._node.store.exclusion_reason:
                 name = member_db.name_of(self._node.store.view(), self._node.member)
-                raise Invalid(f"This server is still a cluster member. Run lxd-node cluster remove {name} first")
+                command = shell_command("lxd-node cluster remove", name)
+                raise Invalid(f"This server is still a cluster member. Run {command} first")
             await self._become_standalone()
 
     async def _local_data(self) -> list[str]:

@@ -22,6 +22,7 @@ from lxdnode.drivers.storage.base_recoverable import RecoverableDriver
 from lxdnode.drivers.storage.block_volume_files import current_size
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
 from lxdnode.drivers.storage.vm_volumes import is_vm_volume
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.cluster_admin import orphan_metadata, renamed_pools
 from lxdnode.node.cluster_admin.orphan_metadata import OrphanMetadata
 from lxdnode.node.cluster_admin.resource_hooks import ResourceManagers
@@ -418,15 +419,18 @@ def _check_name(tx: Tx, orphan: _Orphan) -> None:
     project, name = split_qualified(orphan.volume.name)
     if tx.find(KIND, name, project) is not None:
         member = name_of(tx, instance_db.owner(tx, project, name))
+        rename = shell_command("lxc rename", name, "NEW")
+        delete = shell_command("lxd-node forget", orphan.name)
         raise NodeError(
-            f"an instance {name} already exists on member {member}: rename it (lxc rename {name} NEW) and "
-            f"adopt this volume, or delete this volume (lxd-node forget {orphan.name})"
+            f"an instance {name} already exists on member {member}: rename it ({rename}) and "
+            f"adopt this volume, or delete this volume ({delete})"
         )
 
 
 def _check_project_exists(view: View, project: str) -> None:
     if find_project(view, project) is None:
-        raise NodeError(f'its project does not exist: run "lxc project create {project}", then adopt this volume')
+        command = shell_command("lxc project create", project)
+        raise NodeError(f'its project does not exist: run "{command}", then adopt this volume')
 
 
 def _as_separate_instance(view: View, saved: BackupInstance, name: str, expanded: Devices) -> BackupInstance:

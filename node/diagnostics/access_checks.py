@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.auth import accounts, common_roles, directory, groups, root_access
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
@@ -17,13 +18,13 @@ def check_access(context: Context) -> Iterator[Finding]:
     for account in directory.list_all(view, PASSWORD):
         credentials = view.get(CREDENTIALS, account.id)
         if credentials and credentials.wrong_codes >= accounts.SUSPICIOUS_WRONG_CODES and not account.record.blocked:
+            reset = shell_command("lxd-node auth reset", account.name)
             yield Finding(
                 FindingType.REPEATED_WRONG_CODES,
                 "moderate",
                 f'Someone who has the password or a login of account "{account.name}" has entered '
                 f"{credentials.wrong_codes} wrong codes in a row. The password may be stolen",
-                f"Ask {account.name} to change the password on the Account page, "
-                f"or run: lxd-node auth reset {account.name}",
+                f"Ask {account.name} to change the password on the Account page, or run: {reset}",
                 account.name,
                 url("auth", "identities", PASSWORD, account.id),
                 cluster_wide=True,

@@ -1,5 +1,6 @@
 """Diagnostic checks of the external addresses of overlays."""
 
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding, Skip
 from lxdnode.node.machinery.trio_util import Sliced
@@ -9,14 +10,14 @@ from lxdnode.node.records.external_addresses import services
 from lxdnode.node.records.notifications import Severity
 from lxdnode.node.records.offsite_backups import is_paused
 
-_MOVE = 'Fix that cause, or move the address with "lxd-node address move {address}"'
+_MOVE = 'Fix that cause, or move the address with "{move}"'
 _FINDINGS: dict[Problem, tuple[str, Severity, str]] = {
     Problem.DOWN: (FindingType.ADDRESS_DOWN, "high", _MOVE),
     Problem.NO_FAILOVER: (FindingType.ADDRESS_NO_FAILOVER, "moderate", _MOVE),
     Problem.LOST_BACKENDS: (
         FindingType.ADDRESS_LOST_BACKENDS,
         "high",
-        'Repair the network between those members, or move the address with "lxd-node address move {address}"',
+        'Repair the network between those members, or move the address with "{move}"',
     ),
     Problem.SILENT_GATEWAY: (
         FindingType.ADDRESS_SILENT_GATEWAY,
@@ -81,7 +82,7 @@ def remedy_for(problem: Problem, address: str, candidates: Candidates) -> str:
     is_outage = problem is Problem.DOWN and len(silent) == len(backends)
     if silent and (is_outage or problem is Problem.LOST_BACKENDS):
         return f'Bring back {", ".join(silent)}. "lxd-node failover list" shows which backends fail over by themselves'
-    return _FINDINGS[problem][2].format(address=address)
+    return _FINDINGS[problem][2].format(move=shell_command("lxd-node address move", address))
 
 
 def _silent_backends(address: str, candidates: Candidates) -> list[str]:

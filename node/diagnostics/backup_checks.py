@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.restic.repository import program
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.members.db import name_of
@@ -90,5 +91,7 @@ def _targets(view: View) -> Iterator[Finding]:
             yield Finding(FindingType.BACKUP_REPOSITORY_DAMAGED, "high", message, remedy, *about, cluster_wide=True)
         if failure := targets.maintenance_error(target, state):
             message = f"The last verification or pruning has failed: {failure}"
-            remedy = f'Fix that cause, and run "lxd-node backup target verify {target.name}" or "prune {target.name}"'
+            verify = shell_command("lxd-node backup target verify", target.name)
+            prune = shell_command("lxd-node backup target prune", target.name)
+            remedy = f'Fix that cause, and run "{verify}" or "{prune}"'
             yield Finding(FindingType.BACKUP_MAINTENANCE_FAILED, "moderate", message, remedy, *about, cluster_wide=True)

@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import trio
 
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.cluster_admin.health import skewed_clocks
 from lxdnode.node.diagnostics import incidents
 from lxdnode.node.diagnostics.finding_types import FindingType
@@ -92,7 +93,8 @@ def _offline(node: Node, view: View, name: str, incident: Incident) -> Finding:
     if incident.phase == "no_quorum":  # A removal needs a quorum.
         message = f"Member {name} does not respond"
     else:
-        remedy += f". Only if {name} is lost for good, run: lxd-node cluster remove {name} --force"
+        remove = shell_command("lxd-node cluster remove", name, flags="--force")
+        remedy += f". Only if {name} is lost for good, run: {remove}"
     is_outage = incident.is_outage and bool(services)
     severity: Severity = "high" if services else "moderate"
     if incident.phase == "shut_down" and not is_outage:
@@ -204,11 +206,12 @@ def check_certificates(context: Context) -> Iterator[Finding]:
             )
     for fingerprint, trusted in (one for table in TABLES.values() for one in context.view.all(table)):
         if (state := keypair.validity(trusted.certificate)) != keypair.VALID:
+            remove = shell_command("lxc config trust remove", fingerprint[:12])
             yield Finding(
                 FindingType.CERTIFICATE_EXPIRY,
                 "low",
                 f'The certificate of trusted client "{trusted.name}" {_describe(state)}',
-                f"Give the client a new certificate, and run: lxc config trust remove {fingerprint[:12]}",
+                f"Give the client a new certificate, and run: {remove}",
                 fingerprint,
                 f"/1.0/certificates/{fingerprint}",
                 cluster_wide=True,

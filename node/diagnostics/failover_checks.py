@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
 from lxdnode.drivers.config import format_size
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.diagnostics import incidents, stack_findings
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding, Skip
@@ -19,7 +20,7 @@ from lxdnode.node.records.failover import FAILING_OVER, FAILOVERS, LEASES, suffi
 from lxdnode.node.records.instance_keys import FAILOVER_STANDBY, LEFT_FULL_POOL
 from lxdnode.node.records.instances import INSTANCES, Expanded, Instance, expand
 from lxdnode.node.records.lifecycle_events import url
-from lxdnode.node.records.projects import project_flag, qualify
+from lxdnode.node.records.projects import explicit_project, qualify
 from lxdnode.node.storage import pool_contents
 
 _REMEDY = 'Fix that cause. "lxd-node failover list" shows the state of all protected instances'
@@ -96,7 +97,7 @@ def _lack_of_space(
         remedy += f". It has {format_size(space.free)} free, and replicas leave {format_size(space.reserve)} unused"
     if pool.location == current.location:
         target = _member_with_room(context, instance, current.standby)
-        move = f"lxd-node move {instance.name} --target {target}{project_flag(instance.project)}"
+        move = shell_command("lxd-node move", instance.name, target=target, project=explicit_project(instance.project))
         remedy += f', or move the instance with "{move}"' if target else ""
     else:
         remedy += ". The instance gets another standby by itself as soon as any member has room"
@@ -112,11 +113,12 @@ def _lack_of_space(
 
 
 def _too_large(instance: Expanded, current: status.FailoverStatus) -> Finding:
+    command = shell_command("lxc project set", instance.project, f"{REPLICA_SIZE_RATIO}=RATIO")
     return Finding(
         FindingType.CANNOT_FAIL_OVER,
         "high",
         f'Instance "{instance.qualified_name}": {current.message}',
-        f"Delete such files, or allow more with: lxc project set {instance.project} {REPLICA_SIZE_RATIO}=RATIO",
+        f"Delete such files, or allow more with: {command}",
         instance.qualified_name,
         url("instances", instance.name, project=instance.project),
     )
@@ -138,13 +140,15 @@ def _member_with_room(context: Context, instance: Expanded, standby: str) -> str
 
 def _left_full_pool(instance: Expanded) -> Finding:
     pool = instance.status.volatile[LEFT_FULL_POOL]
+    command = shell_command(
+        "lxc config unset", instance.name, LEFT_FULL_POOL, project=explicit_project(instance.project)
+    )
     return Finding(
         FindingType.LEFT_FULL_POOL,
         "moderate",
         f'Instance "{instance.qualified_name}" was handed over because pool "{pool}" was full on its previous '
         "member. It will not leave a full pool by itself again until you allow that",
-        "Find out what has filled that pool, and then run: "
-        f"lxc config unset {instance.name} {LEFT_FULL_POOL}{project_flag(instance.project)}",
+        f"Find out what has filled that pool, and then run: {command}",
         instance.qualified_name,
         url("instances", instance.name, project=instance.project),
     )
@@ -165,7 +169,7 @@ def _unencrypted_replica(instance: Expanded, current: status.FailoverStatus) -> 
 def _choice_remedy(current: status.FailoverStatus) -> str:
     if not current.copies:
         return ""
-    force = copies.command(f"force {current.name}", current.project)
+    force = copies.command("force", current.project, current.name)
     return f"Start {current.location} again, which loses nothing, or choose one of the older copies with {force}"
 
 
@@ -176,8 +180,8 @@ def _diverged_data(context: Context) -> Iterator[Finding]:
         if not entry.is_kept and any(instance and instance.operation == FAILING_OVER for instance in instances):
             continue  # The new member may still fetch it.
         copy = copies.describe(view, entry, context.require_daemon().node.members)
-        inspect = copies.command(f"diverged open {copy.name}", copy.project)
-        discard = copies.command(f"diverged discard {copy.name}", copy.project)
+        inspect = copies.command("diverged open", copy.project, copy.name)
+        discard = copies.command("diverged discard", copy.project, copy.name)
         # The text does not follow the member's state, so that its return changes no warning.
         owner = _owner_of(copy)
         place = f'on {copy.location} as "{copy.name}"'
@@ -223,7 +227,8 @@ def unrecorded_diverged_data(orphans: Iterable[Located]) -> list[Finding]:
             "moderate",
             f"This member has volumes named *{suffix}, which may hold the only copy of the last writes before a "
             "failover at that time (UTC)",
-            f"Make them a stopped instance with: lxd-node adopt {' '.join(names) or '--dry-run'}",
+            "Make them a stopped instance with: "
+            + shell_command("lxd-node adopt", *names, flags="" if names else "--dry-run"),
             suffix,
         )
         for suffix, names in groups.items()

@@ -3,8 +3,10 @@
 from collections import Counter
 from collections.abc import Iterator
 from datetime import UTC, datetime
+from functools import partial
 
 from lxdnode.drivers.instance_exit import OUT_OF_MEMORY
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.instances import failures
@@ -26,31 +28,24 @@ from lxdnode.node.records.instances import (
 )
 from lxdnode.node.records.lifecycle_events import url
 from lxdnode.node.records.notifications import Severity
-from lxdnode.node.records.projects import project_flag
+from lxdnode.node.records.projects import explicit_project
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
 
 _OUT_OF_MEMORY = "Raise its limits.memory, or free memory on its member. "
 _REMEDIES = {
-    FindingType.INSTANCE_RESTARTING: (
-        '"lxc console {0} --show-log" shows its output. Fix the cause, or run "lxc stop {0}"'
-    ),
-    FindingType.INSTANCE_DOWN: (
-        'Fix the cause and run "lxc start {0}". If it is meant to stay stopped, run "lxc stop {0}"'
-    ),
+    FindingType.INSTANCE_RESTARTING: ('"{console}" shows its output. Fix the cause, or run "{stop}"'),
+    FindingType.INSTANCE_DOWN: ('Fix the cause and run "{start}". If it is meant to stay stopped, run "{stop}"'),
     FindingType.INSTANCE_UNHEALTHY: (
-        '"lxd-node health {0}" shows the last probe. Repair the service, or correct the healthcheck.* keys'
+        '"{health}" shows the last probe. Repair the service, or correct the healthcheck.* keys'
     ),
-    FindingType.INSTANCE_UPDATE_FAILED: 'Fix that cause, and run "lxd-node update {0}"',
+    FindingType.INSTANCE_UPDATE_FAILED: 'Fix that cause, and run "{update}"',
     FindingType.DNS_ALIAS_INACTIVE: (
-        'Remove the alias from dns.aliases with "lxc config edit {0}". Or free the name, and restart the instance'
+        'Remove the alias from dns.aliases with "{edit}". Or free the name, and restart the instance'
     ),
-    FindingType.COPY_WITHOUT_ALIAS: (
-        'Run "lxc config device override {0} NIC dns.aliases=". If the copy replaces its original, run '
-        '"lxc config unset {0} volatile.inactive_aliases" instead'
-    ),
+    FindingType.COPY_WITHOUT_ALIAS: ('Run "{override}". If the copy replaces its original, run "{unset}" instead'),
 }
-"""`{0}` stands for the arguments that select the instance."""
+"""The fields stand for the commands of `_commands`."""
 _TABLES = (FAILURES.name, HEALTH.name, UPDATES.name, INSTANCE_ALIASES.name)
 _SEVERITIES: dict[FindingType, Severity] = {
     FindingType.INSTANCE_RESTARTING: "high",
@@ -75,18 +70,33 @@ async def check_instances(context: Context) -> list[Finding]:
             name = instance.qualified_name
             if counts[type, instance.project] <= _MAX_NAMED:
                 source = url("instances", instance.name, project=instance.project)
-                selector = instance.name + project_flag(instance.project)
-                findings.append(_finding(type, f'Instance "{name}": {reason}', name, selector, source))
+                commands = _commands(instance.name, instance.project)
+                findings.append(_finding(type, f'Instance "{name}": {reason}', name, commands, source))
     for (type, project), count in counts.items():
         if count > _MAX_NAMED:
             message = f'This also applies to {count - _MAX_NAMED} more instances of project "{project}"'
-            findings.append(_finding(type, message, f"project {project}", f"NAME{project_flag(project)}"))
+            findings.append(_finding(type, message, f"project {project}", _commands("NAME", project)))
     return findings
 
 
-def _finding(type: FindingType, message: str, subject: str, selector: str, source: str = "") -> Finding:
+def _commands(name: str, project: str) -> dict[str, str]:
+    """Return the commands that the remedies suggest for an instance."""
+    command = partial(shell_command, project=explicit_project(project))
+    return {
+        "console": command("lxc console", name, flags="--show-log"),
+        "start": command("lxc start", name),
+        "stop": command("lxc stop", name),
+        "health": command("lxd-node health", name),
+        "update": command("lxd-node update", name),
+        "edit": command("lxc config edit", name),
+        "override": command("lxc config device override", name, "NIC", "dns.aliases="),
+        "unset": command("lxc config unset", name, "volatile.inactive_aliases"),
+    }
+
+
+def _finding(type: FindingType, message: str, subject: str, commands: dict[str, str], source: str = "") -> Finding:
     severity = _SEVERITIES.get(type, "moderate")
-    remedy = (_OUT_OF_MEMORY if OUT_OF_MEMORY in message else "") + _REMEDIES[type].format(selector)
+    remedy = (_OUT_OF_MEMORY if OUT_OF_MEMORY in message else "") + _REMEDIES[type].format_map(commands)
     return Finding(type, severity, message, remedy, subject, source, is_outage=type in _OUTAGES)
 
 

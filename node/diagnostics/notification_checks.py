@@ -1,5 +1,6 @@
 """Diagnostic check of the notification channels."""
 
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.notifications import channels
@@ -14,7 +15,8 @@ async def check_notifications(context: Context) -> list[Finding]:
             FindingType.NOTIFICATIONS_NOT_DELIVERED,
             "moderate",
             f'Cannot send to notification channel "{channel.name}": {error}',
-            f"Fix the receiver or the channel's keys, and run: lxd-node notification test {channel.name}",
+            "Fix the receiver or the channel's keys, and run: "
+            + shell_command("lxd-node notification test", channel.name),
             channel.name,
             channels.url(channel.name),
             cluster_wide=True,

@@ -8,6 +8,7 @@ from lxdnode.drivers.config import format_size, parse_size
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.storage.registry import find as find_driver
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.instances import logs
@@ -84,11 +85,12 @@ def check_budgets(context: Context) -> Iterator[Finding]:
         for budget, usage in meters.items():
             limit = record_budget.limit_of(context.view, name, budget)
             if limit is not None and (used := usage(context.view, name)) > limit * WARN_THRESHOLD:
+                command = shell_command("lxc project set", name, f"{budget.key}=SIZE")
                 yield Finding(
                     FindingType.PROJECT_NEAR_BUDGET,
                     "moderate",
                     f'Project "{name}" has used {format_size(used)} of {format_size(limit)} for {budget.subject}',
-                    f"Run: lxc project set {name} {budget.key}=SIZE, or {budget.remedy}",
+                    f"Run: {command}, or {budget.remedy}",
                     f"{name}: {budget.key}",
                     f"/1.0/projects/{name}",
                     cluster_wide=budget is budgets.RECORDS,

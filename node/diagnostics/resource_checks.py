@@ -13,6 +13,7 @@ from lxdnode.drivers.network.network import Network as Bridge
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.registry import find as find_driver
 from lxdnode.drivers.storage.usage import of_file_system
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.diagnostics.failover_checks import unrecorded_diverged_data
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding, Skip
@@ -120,7 +121,9 @@ def _orphans_of(pool: str, names: list[str]) -> Finding:
     """Return one finding for all orphaned volumes of a pool: they usually have one cause, and need one look."""
     first = min(names)
     message = f"Volume {first} uses space on this member but is not in the database"
-    remedy = f"Recover it with: lxd-node adopt {first}, or delete it with: lxd-node forget {first}"
+    adopt = shell_command("lxd-node adopt", first)
+    forget = shell_command("lxd-node forget", first)
+    remedy = f"Recover it with: {adopt}, or delete it with: {forget}"
     if len(names) > 1:
         message = f"{len(names)} volumes and snapshots, such as {first}, use space but are not in the database"
         remedy = 'On that member, "lxd-node adopt --dry-run" lists them. Recover each with adopt, or else use forget'
@@ -164,7 +167,8 @@ async def check_trash(context: Context) -> list[Finding]:
                 message = (
                     f'The deleted {entry.type} "{entry.name}" cannot be restored: {driver.location(volume)} is gone'
                 )
-                remedy = f"Put the volume back, or run: lxd-node trash delete {id} --project {project}"
+                command = shell_command("lxd-node trash delete", id, project=project)
+                remedy = f"Put the volume back, or run: {command}"
                 findings.append(
                     Finding(FindingType.TRASH_ENTRY_WITHOUT_DATA, "low", message, remedy, id, trash.url(project, id))
                 )

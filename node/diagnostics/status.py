@@ -12,6 +12,7 @@ from typing import Literal
 import msgspec
 import trio
 
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.diagnostics import incidents
 from lxdnode.node.diagnostics.cluster_checks import instances_on, offline_members
 from lxdnode.node.diagnostics.finding_types import FindingType
@@ -150,7 +151,8 @@ async def cluster_status(warnings: Warnings) -> ClusterStatus:
                     instances and f". The state of these instances is unknown: {instances}"
                 )
         elif pending := ", ".join(reports[member].pending):
-            unchecked[name] = f'These checks have no result yet: {pending}. Run "lxd-node doctor --target {name}"'
+            command = shell_command("lxd-node doctor", target=name)
+            unchecked[name] = f'These checks have no result yet: {pending}. Run "{command}"'
     silent = {name for member, name in members.items() if member not in reports}
     for service in services or ():
         service.member_responds = service.location not in silent

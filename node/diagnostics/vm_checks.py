@@ -10,13 +10,14 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.qemu import firmware, host
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.instances.driver.handle import FailedWrite
 from lxdnode.node.instances.placement.placement import lacks_hypervisor
 from lxdnode.node.records.instances import INSTANCES, Instance
 from lxdnode.node.records.lifecycle_events import url
-from lxdnode.node.records.projects import project_flag
+from lxdnode.node.records.projects import explicit_project
 from lxdnode.node.settings.keys import VM_VSOCK_BACKEND
 from lxdnode.node.settings.settings import value_of
 
@@ -82,12 +83,12 @@ def describe_failed_write(instance: Instance, disk: Mapping[str, str], failure: 
     else:
         cause = f"a write to {volume} has failed: {failure.error or 'the cause is not known yet'}"
         remedy = f"Check {storage}, its disks and the kernel's log"
-    selector = instance.name + project_flag(instance.project)
+    restart = shell_command("lxc restart --force", instance.name, project=explicit_project(instance.project))
     return Finding(
         FindingType.VM_CANNOT_WRITE,
         "high",
         f'Instance "{instance.qualified_name}" is paused by its disk "{failure.device}": {cause}',
-        f'{remedy}. It then resumes by itself. If it does not, run "lxc restart --force {selector}"',
+        f'{remedy}. It then resumes by itself. If it does not, run "{restart}"',
         instance.qualified_name,
         url("instances", instance.name, project=instance.project),
         is_outage=True,

@@ -18,6 +18,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.evacuation import db, plan, policy
 from lxdnode.node.evacuation.steps import EvacuationSteps, Relocation, Resumption
@@ -204,9 +205,10 @@ class Evacuations:
             if action == "evacuate" and (failure := await self._wait_for_addresses()):
                 failures.append(f"\n - {failure}")
             if failures:
+                command = shell_command("lxc cluster " + action, name)
                 raise NodeError(
-                    f'Failed to {action} some {subject} of member {name}. Fix the causes, and run "lxc cluster '
-                    f'{action} {name}" again:{"".join(failures)}'
+                    f'Failed to {action} some {subject} of member {name}. Fix the causes, and run "{command}" '
+                    f"again:{''.join(failures)}"
                 )
             await self._transact(
                 job, request, lambda tx: db.announce_completion(tx, member, f"cluster-member-{action}d")

@@ -8,6 +8,7 @@ from typing import Literal
 import msgspec
 
 from lxdnode.drivers.storage.base import Kind, Volume
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.errors import Invalid, NodeError, NotFound
 from lxdnode.node.failover import db, replica_db, takeover_db
 from lxdnode.node.failover.inventory import copies_of, divergences
@@ -30,7 +31,7 @@ from lxdnode.node.records.failover import (
     set_replica,
 )
 from lxdnode.node.records.instances import INSTANCES, Expanded
-from lxdnode.node.records.projects import project_flag, project_id, split_qualified
+from lxdnode.node.records.projects import explicit_project, project_id, split_qualified
 from lxdnode.node.records.storage import volume_prefix
 from lxdnode.node.store.tables import Table, Tx, View
 
@@ -188,9 +189,10 @@ def period(since: datetime | None, until: datetime) -> str:
     return f"the writes {f'from {in_message(since)} ' if since else ''}until {in_message(until)}"
 
 
-def command(words: str, project: str) -> str:
+def command(subcommand: str, project: str, *arguments: str) -> str:
     """Return an `lxd-node failover` command for a project, in quotes, for a message."""
-    return f'"lxd-node failover {words}{project_flag(project)}"'
+    line = shell_command("lxd-node failover " + subcommand, *arguments, project=explicit_project(project))
+    return f'"{line}"'
 
 
 def _of_instance(view: View, id: str) -> Sequence[Entry]:
@@ -306,7 +308,7 @@ def advice(view: View, instance: Expanded) -> str:
     has_old_replica = any(found.is_outdated for found in replica_db.group_replicas(view, groups.of(view, instance)))
     if not (has_old_replica or _with_data_of(view, instance)):
         return ""
-    force = command(f"force {instance.name}", instance.project)
+    force = command("force", instance.project, instance.name)
     return f". It is down until {name_of(view, owner)} returns, or until you start an older copy with {force}"
 
 

@@ -59,7 +59,7 @@ def plan(node: Node, id: str, reason: str, *, accepts_loss: bool, exclude: Colle
         if obstacle := db.handover_obstacle(view, id, source):
             raise NodeError(obstacle)
         if not accepts_loss and source not in node.members.reachable():
-            force = copies.command(f"force {instance.name}", instance.project)
+            force = copies.command("force", instance.project, instance.name)
             raise NodeError(f"{name_of(view, source)} is offline. To accept a loss, use {force}")
         return Handover(uuid.uuid4().hex, source, choose_target(node, instance, others, exclude), reason, accepts_loss)
     except NodeError as error:

@@ -153,7 +153,7 @@ def _plan(node: Node, member: int, lease: Lease, cold_start: ColdStart) -> Lease
             if unfenced := groups.names(one for one in group if one.id not in lease.containers):
                 problems[id] = f"{unfenced} of its group may still run, for lack of a lease. Start that member"
             elif reason := _reason_to_wait(node, instance, lease, cold_start):
-                force = copies.command(f"force {instance.name}", instance.project)
+                force = copies.command("force", instance.project, instance.name)
                 problems[id] = f"{reason}. Start that member, or run {force}"
             else:
                 targets[id] = target

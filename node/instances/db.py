@@ -23,6 +23,7 @@ from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.instance_type import CONTAINER, lxd_message
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.drivers.storage.keys import check_volume, default_size, known_volume_keys
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.auth import attachments
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, error_context, instance_busy
 from lxdnode.node.instances import failover_policy, name_reservations, snapshot_db
@@ -74,8 +75,8 @@ from lxdnode.node.records.profiles import PROFILES, Profile
 from lxdnode.node.records.projects import (
     HELD_ALLOCATIONS,
     HeldAllocation,
+    explicit_project,
     get_project,
-    project_flag,
     project_id,
     qualify,
     with_project,
@@ -222,10 +223,12 @@ def outside_moved_stack(view: View, wanted: InstanceSpec, member: int) -> tuple[
     if home is None or home == member or is_copy:
         return wanted, []
     target = member_db.name_of(view, home)
-    flag = project_flag(wanted.project)
+    project = explicit_project(wanted.project)
+    move = shell_command("lxd-node move", wanted.name, target=target, project=project)
+    rejoin = shell_command("lxc config set", wanted.name, f"{STACK}={stack}", project=project)
     warning = (
-        f'The instance is restored outside the stack "{stack}", which is now on {target}. To rejoin it, run "lxd-node '
-        f'move {wanted.name} --target {target}{flag}" and "lxc config set {wanted.name} {STACK}={stack}{flag}"'
+        f'The instance is restored outside the stack "{stack}", which is now on {target}. To rejoin it, run '
+        f'"{move}" and "{rejoin}"'
     )
     return replace(wanted, config={key: value for key, value in wanted.config.items() if key != STACK}), [warning]
 

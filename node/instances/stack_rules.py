@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 import msgspec
 
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.members.db import name_of
@@ -15,7 +16,7 @@ from lxdnode.node.records import stacks
 from lxdnode.node.records.instance_keys import FAILOVER
 from lxdnode.node.records.instances import INSTANCES, Instance, profile_users
 from lxdnode.node.records.profiles import PROFILES
-from lxdnode.node.records.projects import project_flag
+from lxdnode.node.records.projects import explicit_project
 from lxdnode.node.store.tables import Tx
 
 
@@ -106,9 +107,9 @@ def _check_protection(tx: Tx, id: str, instance: Instance) -> None:
     if all(failover_policy.is_requested(tx, other) == is_protected for other in others):
         return
     stack = stacks.name_of(instance)
-    value, command = ("true", "protect") if is_protected else ("false", "unprotect")
+    value, program = ("true", "lxd-node protect") if is_protected else ("false", "lxd-node unprotect")
+    command = shell_command(program, stack, project=explicit_project(instance.project))
     raise Invalid(
         f'Instance "{instance.name}" cannot have {FAILOVER}={value} on its own, because the stack "{stack}" is '
-        f'protected as a whole or not at all. To change the whole stack, run "lxd-node {command} {stack}'
-        f'{project_flag(instance.project)}"'
+        f'protected as a whole or not at all. To change the whole stack, run "{command}"'
     )

@@ -5,6 +5,7 @@ import msgspec
 from lxdnode.drivers.errors import with_remedy
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.qemu.host import hypervisor
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NodeError, NotFound, not_found
 from lxdnode.node.records import lifecycle_events
 from lxdnode.node.records.certificates import JOIN_TOKENS
@@ -114,7 +115,8 @@ def check_not_witness(view: View, number: int) -> None:
 def check_not_evacuated(view: View, number: int) -> None:
     """Raise Forbidden if the member with the given ID is evacuated."""
     if settings_of(view, number).evacuated:
-        raise Forbidden(f'Cluster member is evacuated: run "lxc cluster restore {name_of(view, number)}" first')
+        command = shell_command("lxc cluster restore", name_of(view, number))
+        raise Forbidden(f'Cluster member is evacuated: run "{command}" first')
 
 
 def set_evacuated(tx: Tx, number: int, evacuated: bool) -> None:

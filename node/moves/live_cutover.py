@@ -11,6 +11,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.instance import RunningInstance
@@ -25,9 +26,10 @@ class CheckpointFailed(DriverError):
     """CRIU cannot checkpoint a container for a live migration. The message suggests a stateless copy or a stop."""
 
     def __init__(self, name: str, cause: DriverError) -> None:
+        stop = shell_command("lxc stop", name)
         super().__init__(
             f'Cannot live-migrate container "{name}": CRIU cannot checkpoint it. It is still running. Stop it first '
-            f'("lxc stop {name}"), or copy it without its processes ("lxc copy --stateless"). CRIU reported:\n{cause}'
+            f'("{stop}"), or copy it without its processes ("lxc copy --stateless"). CRIU reported:\n{cause}'
         )
 
 

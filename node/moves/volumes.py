@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from lxdnode.drivers.devices.disk import mounts_host_path
 from lxdnode.drivers.storage.base import Kind
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.errors import Invalid
 from lxdnode.node.instances import failover_policy, groups
 from lxdnode.node.instances.placement import placement
@@ -12,7 +13,7 @@ from lxdnode.node.members.db import hosts, members, name_of
 from lxdnode.node.records import stacks
 from lxdnode.node.records.failover import VolumeRef
 from lxdnode.node.records.instances import Expanded
-from lxdnode.node.records.projects import project_flag
+from lxdnode.node.records.projects import explicit_project
 from lxdnode.node.records.storage import to_driver_volume
 from lxdnode.node.storage import disks, snapshots_db, volumes_db
 from lxdnode.node.store.tables import View
@@ -133,7 +134,9 @@ def check_whole_stack(view: View, instance: Expanded, target: int, group: Collec
     """Raise Invalid unless the rest of an instance's stack is among the IDs `group`, which move with the instance."""
     if any(other.id != instance.id and other.id not in group for other in groups.in_stack(view, instance)):
         stack = stacks.name_of(instance.record)
-        command = f"lxd-node move {instance.name} --target {name_of(view, target)}{project_flag(instance.project)}"
+        command = shell_command(
+            "lxd-node move", instance.name, target=name_of(view, target), project=explicit_project(instance.project)
+        )
         raise Invalid(
             f'Instance "{instance.name}" cannot move on its own, because the stack "{stack}" runs on one member. To '
             f'move the whole stack, run "{command}"'
@@ -155,7 +158,9 @@ def _explain_sharing(view: View, instance: Expanded, staying: list[Expanded], ta
     """Return the rest of a sentence about a volume that the instances `staying` need on its present member."""
     if any(user.project != instance.project for user in staying):
         return "cannot move: it is also attached to an instance of another project. Detach it"
-    command = f"lxd-node move {instance.name} --target {name_of(view, target)}{project_flag(instance.project)}"
+    command = shell_command(
+        "lxd-node move", instance.name, target=name_of(view, target), project=explicit_project(instance.project)
+    )
     together = groups.names({one.id: one for one in (*groups.of(view, instance), *staying)}.values())
     return f'is also attached to {groups.names(staying)}. To move {together} together, run "{command}"'
 

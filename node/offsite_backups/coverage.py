@@ -9,6 +9,7 @@ from typing import Literal
 import msgspec
 
 from lxdnode.drivers.storage.snapshot_keys import find_next_due, is_never
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.images import db as image_db
 from lxdnode.node.instances import groups
 from lxdnode.node.machinery.trio_util import Sliced
@@ -34,7 +35,7 @@ from lxdnode.node.records.offsite_backups import (
 from lxdnode.node.records.projects import (
     VOLUMES_FEATURE,
     effective_project,
-    project_flag,
+    explicit_project,
     project_id,
     project_names,
     project_setting,
@@ -163,18 +164,22 @@ class Coverage:
     def tenant_message(self, view: View) -> str:
         """Return `message` for a client that is no administrator, and so cannot change the settings of the server."""
         subject = self.subject
-        flag = project_flag(subject.project)
+        project = explicit_project(subject.project)
         if self.message == _NO_TARGET:
             return "There is no backup target. Ask an administrator to add one"
         if self.message != _NO_SCHEDULE:
             return self.message
         if subject.project and not restrictions.allows(view, subject.project, restrictions.BACKUPS):
-            command = f"lxc project set {subject.project} {restrictions.BACKUPS}=allow"
+            command = shell_command("lxc project set", subject.project, f"{restrictions.BACKUPS}=allow")
             return f'This project may not schedule backups. Ask an administrator to run "{command}"'
+        protect = shell_command("lxd-node protect", subject.stack or subject.name, project=project)
+        schedule = shell_command(
+            "lxc storage volume set", subject.pool, subject.name, f"{SCHEDULE}=@daily", project=project
+        )
         advice = {
-            "instance": f'Run "lxd-node protect {subject.stack or subject.name}{flag}", or set {SCHEDULE}=@daily on '
+            "instance": f'Run "{protect}", or set {SCHEDULE}=@daily on '
             + ("one of its instances" if subject.stack else "the instance"),
-            "volume": f'Run "lxc storage volume set {subject.pool} {subject.name} {SCHEDULE}=@daily{flag}"',
+            "volume": f'Run "{schedule}"',
         }
         return f"There is no schedule. {advice.get(subject.kind, 'Ask an administrator to set one')}"
 

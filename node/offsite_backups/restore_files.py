@@ -24,6 +24,7 @@ from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.base import Driver, Kind, rootfs_of
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.storage.keys import LAST_MAP
+from lxdnode.drivers.suggestions import quote_word
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, not_found
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances import intents
@@ -267,7 +268,7 @@ def _destination(view: View, saved: SavedInstance, options: RestoreOptions) -> E
     if not (options.is_named or is_same_instance(instance, saved)):
         raise Invalid(
             f'Instance "{name}" is not the one in the backup, but has its name. '
-            f"To write into it anyway, add --name {name}"
+            f"To write into it anyway, add --name {quote_word(name)}"
         )
     return instance
 

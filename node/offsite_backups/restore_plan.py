@@ -16,6 +16,7 @@ from lxdnode.drivers.devices.disk import renamed_source
 from lxdnode.drivers.network import dns_aliases
 from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.snapshot_keys import is_never
+from lxdnode.drivers.suggestions import quote_word
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NotFound, PreconditionFailed
 from lxdnode.node.exports import importer
 from lxdnode.node.instances import groups
@@ -314,7 +315,7 @@ def kept_protection(config: Mapping[str, str]) -> list[str]:
 
 def check_overwritable(existing: Existing, options: RestoreOptions) -> None:
     """Raise Invalid unless a restore may write into an existing volume."""
-    remedy = f"To overwrite it anyway, add --overwrite-volume {existing.label}"
+    remedy = f"To overwrite it anyway, add --overwrite-volume {quote_word(existing.label)}"
     if existing.elsewhere and not (existing.is_shared and options.stack):  # A stack fetches its volumes.
         raise Invalid(f'Volume "{existing.label}" is on {existing.elsewhere}. Restore it there, or use --name')
     if existing.label in options.overwrite_volumes or (existing.is_same and not options.name):

@@ -1,6 +1,5 @@
 """Give instances a fixed address with their published ports, and take it away again."""
 
-import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import ip_address
 
@@ -8,6 +7,7 @@ from msgspec.structs import replace
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.network.forwards import DEFAULT_INSTANCE, DEFAULT_TARGET, Port, Target, parse_address
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.errors import AlreadyExists, Invalid
 from lxdnode.node.networks import bindings, forwards
 from lxdnode.node.protection.prerequisites import Lack, while_stopped
@@ -23,7 +23,7 @@ from lxdnode.node.records.networks import (
     network_project,
     ports_of,
 )
-from lxdnode.node.records.projects import project_flag
+from lxdnode.node.records.projects import explicit_project
 from lxdnode.node.store.tables import Tx, View
 
 
@@ -107,7 +107,7 @@ def lacks(view: View, record: Forward, instances: Sequence[Expanded]) -> list[La
     if not record.targets:
         remedy = 'Publish a port on all addresses, or forward one with "lxc network forward"'
         if len(instances) > 1:
-            command = f"lxd-node protect INSTANCE --address {record.listen_address}"
+            command = shell_command("lxd-node protect INSTANCE", address=record.listen_address)
             remedy += f". To lead all ports to one instance of the stack, run: {command}"
         return [Lack("instance", f"{record.description} publishes no port for a fixed address.", remedy)]
     if _overlays(view, record, instances):
@@ -132,7 +132,10 @@ def _lacks_of_nics(view: View, instance: Expanded, address: str) -> Iterator[Lac
     elif not any(port.ipv6 if version == 6 else port.ipv4 for port in ports):
         overlay = view.get(NETWORKS, ports[0].network)
         assert overlay is not None
-        remedy = f"Run: lxc network set {overlay.name} ipv{version}.address=auto{project_flag(instance.project)}"
+        command = shell_command(
+            "lxc network set", overlay.name, f"ipv{version}.address=auto", project=explicit_project(instance.project)
+        )
+        remedy = f"Run: {command}"
         yield Lack("instance", f'{instance.name} has no IPv{version} address on the overlay "{overlay.name}".', remedy)
 
 
@@ -143,10 +146,12 @@ def _attach_commands(view: View, instance: Expanded) -> Iterator[str]:
     overlay = overlays[0] if overlays else "overlay0"
     nic = min((name for name, device in instance.devices.items() if device.get("type") == "nic"), default="eth0")
     if not overlays:
-        yield f"lxc network create {overlay} --type=overlay"
+        yield shell_command("lxc network create", overlay, flags="--type=overlay", project=instance.project)
     if nic in instance.record.devices:
-        yield shlex.join(["lxc", "config", "device", "remove", instance.name, nic])
-    yield shlex.join(["lxc", "config", "device", "add", instance.name, nic, "nic", f"network={overlay}"])
+        yield shell_command("lxc config device remove", instance.name, nic, project=instance.project)
+    yield shell_command(
+        "lxc config device add", instance.name, nic, "nic", f"network={overlay}", project=instance.project
+    )
 
 
 def assign(tx: Tx, record: Forward, instances: Sequence[Expanded]) -> None:

@@ -3,7 +3,6 @@
 These checks list everything at once, for a user who protects a first instance. `failover_policy` has the last word.
 """
 
-import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Literal
 
@@ -11,6 +10,7 @@ import msgspec
 
 from lxdnode.drivers.storage import registry
 from lxdnode.drivers.storage.snapshot_keys import is_never
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.instances import failover_policy
 from lxdnode.node.members import db as member_db
 from lxdnode.node.offsite_backups import coverage
@@ -113,19 +113,23 @@ def _move_commands(instance: Expanded, device: str, pool: str) -> Iterator[str]:
     """Yield the commands that bring the data of an instance's disk device into a pool."""
     disk = instance.devices[device]
     if not disk.get("source"):
-        yield shlex.join(["lxc", "move", instance.name, "--storage", pool])
+        yield shell_command("lxc move", instance.name, storage=pool, project=instance.project)
         return
     volume = disk["source"].removeprefix("custom/").partition("/")[0]
     verb = "set" if device in instance.record.devices else "override"
-    yield shlex.join(["lxc", "storage", "volume", "copy", f"{disk['pool']}/{volume}", f"{pool}/{volume}"])
-    yield shlex.join(["lxc", "config", "device", verb, instance.name, device, f"pool={pool}"])
+    yield shell_command(
+        "lxc storage volume copy", f"{disk['pool']}/{volume}", f"{pool}/{volume}", project=instance.project
+    )
+    yield shell_command("lxc config device " + verb, instance.name, device, f"pool={pool}", project=instance.project)
 
 
 def while_stopped(instances: Sequence[Expanded], commands: Iterable[str]) -> str:
-    """Return the advice to run `lxc` commands that need stopped instances."""
-    option = f" --project {shlex.quote(instances[0].project)}"  # The current project of lxc may be another.
+    """Return the advice to run `lxc` commands that need stopped instances.
+
+    Each command must name its project, because the current project of `lxc` may be another.
+    """
     names = " and ".join(instance.name for instance in instances)
-    return f"With {names} stopped, run: {' && '.join(command + option for command in commands)}"
+    return f"With {names} stopped, run: {' && '.join(commands)}"
 
 
 def is_scheduled(view: View, instance: Expanded) -> bool:
@@ -143,7 +147,8 @@ def of_backups(view: View, project: str, group: Sequence[Expanded] = ()) -> list
     inherited = coverage.inherited_schedule(view, project)
     scheduled = [is_scheduled(view, instance) for instance in group] or [bool(inherited) and not is_never(inherited)]
     if not all(scheduled) and not restrictions.allows(view, project, restrictions.BACKUPS):
-        remedy = f"As an administrator, run: lxc project set {shlex.quote(project)} {restrictions.BACKUPS}=allow"
+        command = shell_command("lxc project set", project, f"{restrictions.BACKUPS}=allow")
+        remedy = f"As an administrator, run: {command}"
         lacks.append(Lack("project", "This project may not schedule backups, so none are made.", remedy))
     if is_paused(view):
         lacks.append(Lack("recovery", "Backups are paused until the disaster recovery is confirmed."))

@@ -121,9 +121,9 @@ def qualify(project: str, name: str) -> str:
     return name if project == DEFAULT_PROJECT else f"{project}_{name}"
 
 
-def project_flag(project: str) -> str:
-    """Return what a command in a message needs at its end to work in a project: " --project NAME", or ""."""
-    return "" if project == DEFAULT_PROJECT else f" --project {project}"
+def explicit_project(project: str) -> str:
+    """Return the value of `--project` for a suggested command, or "" for the default project, which needs none."""
+    return "" if project == DEFAULT_PROJECT else project
 
 
 def split_qualified(qualified: str) -> tuple[str, str]:

@@ -6,6 +6,7 @@ from contextlib import suppress
 from functools import partial
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.errors import NodeError, error_message
 from lxdnode.node.machinery.local_state import StateKind
 from lxdnode.node.machinery.trio_util import Sliced
@@ -53,9 +54,10 @@ class TrashVolumes:
                     await driver.release(stored)
         except (DriverError, OSError) as error:
             project = trash.project_name(view, entry)
+            command = shell_command("lxd-node trash delete", id, project=project)
             raise NodeError(
                 f'Failed to move "{entry.name}" to the trash: {error_message(error)}. This is retried. To delete it '
-                f'permanently instead, run "lxd-node trash delete {id} --project {project}"'
+                f'permanently instead, run "{command}"'
             ) from error
 
     async def check_exists(self, id: str, entry: Entry) -> None:

@@ -13,6 +13,7 @@ from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.storage import block_volume_files, keys, registry
 from lxdnode.drivers.storage.base import ContentType
 from lxdnode.drivers.storage.base import Volume as HostVolume
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, not_found, volume_failing_over
 from lxdnode.node.images import db as image_db
 from lxdnode.node.members.db import check_not_witness
@@ -266,9 +267,10 @@ def replace_root(tx: Tx, pool: Pool, project: str, name: str, description: str, 
 def _check_change(driver: str, volume: Volume, new: Mapping[str, str]) -> None:
     changed = {key for key in volume.config.keys() | new.keys() if volume.config.get(key) != new.get(key)}
     if volume.kind == "container" and "size" in changed:
+        command = shell_command("lxc config device set", volume.name, "root", "size=...")
         raise Invalid(
             f'The [size] properties cannot be changed for "{driver}" storage volumes of instances: set the '
-            f"size on the root disk device (lxc config device set {volume.name} root size=...)"
+            f"size on the root disk device ({command})"
         )
     if volume.content_type == "iso" and "size" in changed:
         raise Invalid(f'ISO volume "{volume.name}" cannot be resized')

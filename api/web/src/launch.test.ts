@@ -66,6 +66,7 @@ test.each<[Partial<Draft>, Source, string]>([
   [{ protect: true }, image, "lxd-node protect web --project p"],
   [{ lock: true }, image, "lxc config set web security.protection.delete=true"],
   [{}, { kind: "registry", reference: "nginx" }, "lxd-node launch nginx web --no-start"],
+  [{}, { kind: "backup", id: "1a", of: "-a;b" }, "--name web --project p -- '-a;b'"],
   [{ pool: "fast" }, { kind: "export", file }, "lxc import old web --storage fast"],
   [{}, { kind: "backup", id: "1a", of: "db" }, "lxd-node backup restore db --backup 1a --name web"],
 ])("the commands for %j", (fields, source, expected) => {

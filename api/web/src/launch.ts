@@ -168,61 +168,64 @@ const quote = (word: string) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word
 const pairs = (config: Config) => Object.entries(config).map(([key, value]) => `${key}=${value}`);
 const option = (name: string, value: string) => (value ? [name, value] : []);
 
+/**
+ * Return a command line with quoted arguments and options. `raw` is shell syntax for further options.
+ * If an argument begins with a hyphen, the arguments come last, after `--`.
+ */
+function shellCommand(program: string, args: string[], options: string[], raw: string[] = []): string {
+  const positional = args.map(quote);
+  const named = [...options.map(quote), ...raw];
+  const hasHyphen = args.some((word) => word.startsWith("-"));
+  return [program, ...(hasHyphen ? [...named, "--", ...positional] : [...positional, ...named])].join(" ");
+}
+
 /** Return the shell commands that do the same as a plan, one per line. */
 export function commandsOf(plan: Plan, project: string, isClustered: boolean): string {
   const { name, source } = plan;
   const scope = option("--project", project === "default" ? "" : project);
-  const line = (...words: string[]) => [...words, ...scope].map(quote).join(" ");
+  const line = (program: string, args: string[], options: string[] = [], raw: string[] = []) =>
+    shellCommand(program, args, [...options, ...scope], raw);
   const storage = option("--storage", plan.pool);
   const place = [...storage, ...option("--target", plan.target)];
-  const profiles = plan.profiles.join() === "default" ? [] : plan.profiles.flatMap((one) => ["--profile", one]);
+  const profiles = plan.profiles.join() === "default" ? [] : plan.profiles.flatMap((item) => ["--profile", item]);
   const options = [...place, ...profiles, ...pairs(plan.config).flatMap((pair) => ["--config", pair])];
-  const init = (image: string) =>
-    line(
-      "lxc",
-      "init",
-      image,
-      name,
-      ...(plan.isVm ? ["--vm"] : []),
-      ...(plan.profiles.length ? [] : ["--no-profiles"]),
-      ...options,
-    );
+  const initOptions = [...(plan.isVm ? ["--vm"] : []), ...(plan.profiles.length ? [] : ["--no-profiles"]), ...options];
+  const init = (image: string) => line("lxc init", [image, name], initOptions);
   const set = (instance: string, config: Config) =>
-    Object.keys(config).length ? [line("lxc", "config", "set", instance, ...pairs(config))] : [];
+    Object.keys(config).length ? [line("lxc config set", [instance, ...pairs(config)])] : [];
 
   const lines: string[] = [];
   if (source.kind === "image") lines.push(init(source.label));
-  else if (source.kind === "iso") lines.push(init("--empty"));
+  else if (source.kind === "iso") lines.push(line("lxc init --empty", [name], initOptions));
   else if (source.kind === "remote") {
-    const add = ["lxc", "remote", "add", "source", source.server, "--protocol", source.protocol, "--public"];
-    lines.push(add.map(quote).join(" "), init(`source:${source.alias}`));
+    const add = shellCommand("lxc remote add", ["source", source.server], ["--protocol", source.protocol, "--public"]);
+    lines.push(add, init(`source:${source.alias}`));
   } else if (source.kind === "registry")
-    lines.push(line("lxd-node", "launch", source.reference, name, "--no-start", ...options));
+    lines.push(line("lxd-node launch", [source.reference, name], ["--no-start", ...options]));
   else if (source.kind === "backup")
-    lines.push(line("lxd-node", "backup", "restore", source.of, "--backup", source.id, "--name", name, ...place));
+    lines.push(line("lxd-node backup restore", [source.of], ["--backup", source.id, "--name", name, ...place]));
   else {
-    const where = plan.target && `    # on ${plan.target}`;
-    lines.push(line("lxc", "import", source.file?.name ?? "FILE", name, ...storage) + where, ...set(name, plan.config));
+    const where = plan.target && `    # on ${quote(plan.target)}`;
+    lines.push(line("lxc import", [source.file?.name ?? "FILE", name], storage) + where, ...set(name, plan.config));
   }
   if (plan.size)
-    lines.push(
-      line("lxc", "config", "device", plan.pool ? "set" : "override", name, plan.rootName, `size=${plan.size}`),
-    );
+    lines.push(line(`lxc config device ${plan.pool ? "set" : "override"}`, [name, plan.rootName, `size=${plan.size}`]));
 
-  const chosen = plan.target ? quote(plan.target) : `"$(${line("lxc", "list", `^${name}$`, "-cL", "-fcsv")})"`;
-  const volume = (...words: string[]) =>
-    line("lxc", "storage", "volume", ...words) + (isClustered ? ` --target ${chosen}` : "");
+  const chosen = plan.target ? quote(plan.target) : `"$(${line("lxc list", [`^${name}$`], ["-cL", "-fcsv"])})"`;
+  const target = isClustered ? ["--target", chosen] : [];
   for (const { pool, name, create } of plan.volumes) {
     const type = create!.content_type === "block" ? ["--type=block"] : [];
-    lines.push(volume("create", pool, name, ...pairs(create!.config), ...type));
+    lines.push(line("lxc storage volume create", [pool, name, ...pairs(create!.config)], type, target));
   }
-  if (plan.upload) lines.push(volume("import", plan.upload.pool, plan.upload.file.name, plan.upload.name));
+  if (plan.upload)
+    lines.push(
+      line("lxc storage volume import", [plan.upload.pool, plan.upload.file.name, plan.upload.name], [], target),
+    );
   for (const [device, { type, ...keys }] of Object.entries({ ...plan.devices, ...plan.later })) {
-    if (device !== plan.rootName)
-      lines.push(line("lxc", "config", "device", "add", name, device, type, ...pairs(keys)));
+    if (device !== plan.rootName) lines.push(line("lxc config device add", [name, device, type, ...pairs(keys)]));
   }
   lines.push(...set(name, plan.last));
-  if (plan.start) lines.push(line("lxc", "start", name));
-  if (plan.protect) lines.push(line("lxd-node", "protect", name));
+  if (plan.start) lines.push(line("lxc start", [name]));
+  if (plan.protect) lines.push(line("lxd-node protect", [name]));
   return lines.join("\n");
 }

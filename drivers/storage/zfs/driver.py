@@ -23,6 +23,7 @@ from lxdnode.drivers.storage.zfs.datasets import KINDS, RETIRED, SET_ASIDE, UNFI
 from lxdnode.drivers.storage.zfs.ownership import MARK, inventory
 from lxdnode.drivers.storage.zfs.restore import Restore, finish_replacements
 from lxdnode.drivers.storage.zfs.zpool import ZfsBacking
+from lxdnode.drivers.suggestions import shell_command
 
 logger = structlog.get_logger(__name__)
 _NO_SNAPSHOT_AUTOMOUNT = "mntpoint=/dev/null"
@@ -194,9 +195,10 @@ class Zfs(RecoverableDriver):
         path = self.datasets.path(dataset_name(volume))
         needs_mount = volume.kind in (Kind.CONTAINER, Kind.CUSTOM) and not self.path(volume).is_mount()
         if needs_mount and not await self.has_volume(volume) and await exists(path):
+            command = shell_command("zfs set", MARK, path)
             raise DriverError(
                 f'The dataset {path} is not marked as a volume of storage pool "{self.pool}". If you have restored the '
-                f'volume from a backup, run "zfs set {MARK} {path}"'
+                f'volume from a backup, run "{command}"'
             )
         await super().activate(volume)
 

@@ -22,6 +22,7 @@ from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.zfs import quotas
 from lxdnode.drivers.storage.zfs.cli import NONE, dataset_of, get, roll_back, sync, zfs
 from lxdnode.drivers.storage.zfs.datasets import Datasets
+from lxdnode.drivers.suggestions import shell_command
 
 _SUFFIX = ".fresh"
 _COPYING = "lxd-node:restoring"
@@ -155,9 +156,10 @@ class Restore:
             # If someone has taken a snapshot meanwhile, there is no way back, and the volume ends up full.
             if most and needed > most and await self._is_newest(before):
                 await roll_back(before)
+                command = shell_command("zfs list -t snapshot", self._path)
                 raise self._refusal(
                     f"with its snapshots, the volume would need {needed} bytes. Increase its size, or delete "
-                    f'snapshots, including those of other tools ("zfs list -t snapshot {self._path}")'
+                    f'snapshots, including those of other tools ("{command}")'
                 )
 
 

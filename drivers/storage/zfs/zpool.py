@@ -18,6 +18,7 @@ from lxdnode.drivers.storage.base_recoverable import host_mounts, require_owner_
 from lxdnode.drivers.storage.keys import PREALLOCATE
 from lxdnode.drivers.storage.zfs.cli import BUSY, NONE, destroy, exists, get, is_empty, zfs
 from lxdnode.drivers.storage.zfs.datasets import KINDS, Datasets
+from lxdnode.drivers.suggestions import shell_command
 
 _OWNER_PROPERTY = "lxd-node:pool"
 """Property that holds the state directory and name of the pool that owns a dataset."""
@@ -63,7 +64,8 @@ class ZfsBacking:
         status, root = await get(self.dataset, "keystatus", "encryptionroot")
         if status != "unavailable":
             return ""
-        return f'The ZFS dataset {self.dataset} is locked, because its key is not loaded. Run "zfs load-key {root}"'
+        command = shell_command("zfs load-key", root)
+        return f'The ZFS dataset {self.dataset} is locked, because its key is not loaded. Run "{command}"'
 
     async def claim(self) -> dict[str, str]:
         """Create or adopt the root dataset, and return the configuration keys that locate it."""

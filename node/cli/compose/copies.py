@@ -7,7 +7,6 @@ interruption, the next comparison finds that some edits have arrived already, an
 
 import hashlib
 import os
-import shlex
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
@@ -15,6 +14,7 @@ from functools import partial
 from pathlib import Path, PurePosixPath
 
 from lxdnode.drivers.config import format_size
+from lxdnode.drivers.suggestions import quote_word
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.compose import edits, local_files, paths, plan
 from lxdnode.node.cli.compose.edits import Choice, Comparison, Edit, Entry
@@ -277,7 +277,7 @@ class Copies:
         return paths.label(str(PurePosixPath(content.path, path)), self._directory)
 
     def _common(self, content: Content, names: list[str]) -> str:
-        return shlex.quote(self._label(content, os.path.commonpath(names) if all(names) else ""))
+        return quote_word(self._label(content, os.path.commonpath(names) if all(names) else ""))
 
     def _listed(self, content: Content, names: list[str]) -> str:
         """Return some paths for a message, without those that are in a listed directory."""

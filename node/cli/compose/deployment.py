@@ -11,6 +11,7 @@ import click
 
 from lxdnode.drivers.errors import InvalidSetting
 from lxdnode.drivers.oci.reference import Reference
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.cli import protect as protection
 from lxdnode.node.cli.arguments import report_change
 from lxdnode.node.cli.client import ApiError
@@ -37,7 +38,7 @@ from lxdnode.node.cli.compose.plan import Step
 from lxdnode.node.cli.compose.services import stop_services
 from lxdnode.node.cli.compose.target import Target, with_target
 from lxdnode.node.cli.compose.translation import translate
-from lxdnode.node.cli.output import confirm, escape_unprintable, object_format_option, show_object, yes_option
+from lxdnode.node.cli.output import confirm, echo, escape_unprintable, object_format_option, show_object, yes_option
 
 volume_size_option = click.option(
     "--volume-size", default="", metavar="SIZE", help="The size of each new volume, such as 10GiB."
@@ -296,18 +297,18 @@ def up(
             _note(f'the volume {name} is neither backed up nor moved until {user} has run again, as with "run {user}"')
             continue
         pool = project.client.prefix + site.volumes[name]["pool"]
-        command = f"lxc storage volume delete {pool} {name} --project {owner.project}"
+        command = shell_command("lxc storage volume delete", pool, name, project=owner.project)
         _note(f'no service mounts the volume {name}. "{command}" deletes its data')
 
 
 def _note(text: str) -> None:
-    click.echo(escape_unprintable(f"Note: {text}"))
+    echo(escape_unprintable(f"Note: {text}"))
 
 
 def _show_plan(steps: Sequence[Step | str]) -> None:
-    click.echo("Plan:" if steps else "Nothing to change")
+    echo("Plan:" if steps else "Nothing to change")
     for step in steps:
-        click.echo(escape_unprintable(f"  {step}"))
+        echo(escape_unprintable(f"  {step}"))
 
 
 @click.command()
@@ -347,7 +348,7 @@ def down(target: Target, volumes: bool, yes: bool, named: tuple[str, ...]) -> No
         report_change(f"Brought down {owner.stack}", owner.project)
     if kept:
         names = ", ".join(volume["name"] for volume in kept)
-        click.echo(escape_unprintable(f"Kept the volumes {names}. --volumes deletes them"))
+        echo(escape_unprintable(f"Kept the volumes {names}. --volumes deletes them"))
     elif any(present):
         _note(f'no volume is left to remember the options of this stack. Pass "{present.options}" to the next "up"')
     if others := ", ".join(sorted(plan.other_instances(owner, site))):
@@ -380,7 +381,7 @@ def pull(target: Target, yes: bool, services: tuple[str, ...]) -> None:
     users: dict[str, dict[str, str]] = {}
     for name in services or defined:
         if not defined[name].get("image"):
-            click.echo(escape_unprintable(f"{name} has no image"))
+            echo(escape_unprintable(f"{name} has no image"))
             continue
         try:
             reference = str(Reference.parse(defined[name]["image"]))
@@ -394,7 +395,7 @@ def pull(target: Target, yes: bool, services: tuple[str, ...]) -> None:
         confirm(project.client, "Pull its images?", yes, is_routine=True)
     for reference, names in users.items():
         outdated = ", ".join(names[instance] for instance in executor.pull(project, site, reference, names))
-        click.echo(f"Pulled {reference}" + (outdated and f': "lxd-node compose up" updates {outdated}'))
+        echo(f"Pulled {reference}" + (outdated and f': "lxd-node compose up" updates {outdated}'))
 
 
 @click.command()
@@ -409,7 +410,7 @@ def config(target: Target, lists_services: bool, lists_volumes: bool, quiet: boo
     del document[INACTIVE]
     if lists_services or lists_volumes:
         for name in document.get("services" if lists_services else "volumes") or ():
-            click.echo(escape_unprintable(name))
+            echo(escape_unprintable(name))
     elif not quiet:
         show_object(_escaped(document), style)
 

@@ -6,15 +6,14 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-import click
-
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.compose import copies, plan
 from lxdnode.node.cli.compose.model import IMAGE, PENDING, PULLED, UNFINISHED, Json, Service, Site, Stack, Volume
 from lxdnode.node.cli.compose.plan import Step
 from lxdnode.node.cli.compose.project import POLL_INTERVAL, Project, while_busy
 from lxdnode.node.cli.oci_images import image_source
-from lxdnode.node.cli.output import escape_unprintable, progress
+from lxdnode.node.cli.output import echo, escape_unprintable, progress
 
 _Plan = tuple[Stack, Site, list[Step]]
 _SETTLE_TIME = 1.0
@@ -282,7 +281,8 @@ class Executor:
         if "health" not in state:
             raise ApiError(f'"{service.name}" has no health check. Add one, or wait for service_started')
         if state["health"]["status"] == "unhealthy":
-            raise ApiError(f'"{service.name}" is unhealthy. See "lxd-node health {service.instance}"')
+            command = shell_command("lxd-node health", service.instance)
+            raise ApiError(f'"{service.name}" is unhealthy. See "{command}"')
         return bool(state["health"]["status"] == "healthy")
 
     def check_started(self) -> None:
@@ -299,7 +299,7 @@ class Executor:
             if status or (status == 0 and instance.get("failure")):
                 failures.append(_exit_message(service, status))
             elif instance["status"] == "Stopped":
-                click.echo(escape_unprintable(f"{service.name} has ended"))
+                echo(escape_unprintable(f"{service.name} has ended"))
         if failures:
             raise ApiError("\n".join(dict.fromkeys(failures)))
 
@@ -336,4 +336,5 @@ def _is_cleanup(step: Step) -> bool:
 
 
 def _exit_message(service: Service, status: int) -> str:
-    return f'"{service.name}" has exited with status {status}. See "lxd-node compose logs {service.name}"'
+    command = shell_command("lxd-node compose logs", service.name)
+    return f'"{service.name}" has exited with status {status}. See "{command}"'

@@ -7,12 +7,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-import click
-
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.compose import selection, sources, version_1
 from lxdnode.node.cli.compose.model import INACTIVE, Json
 from lxdnode.node.cli.compose.program import Program, Reader
+from lxdnode.node.cli.output import echo
 
 _NAMES = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
 _PLACEHOLDER = "lxd-node.external-volumes"
@@ -75,7 +74,7 @@ class Files:
         load = self._load_with_version_1 if reader.program.is_version_1 else self._load_with_version_2
         document, names, unset = load(reader, profiles, services)
         for variable in dict.fromkeys(unset):
-            click.echo(f"Warning: the variable {variable} is not set, so it is empty", err=True)
+            echo(f"Warning: the variable {variable} is not set, so it is empty", err=True)
         return document | {INACTIVE: sorted(set(names) - document["services"].keys())}
 
     def variable(self, stack: str, name: str) -> str | None:

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import PurePosixPath
 
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.cli import application_spec
 from lxdnode.node.cli.application_spec import Devices, Tmpfs
 from lxdnode.node.cli.compose import paths, settings
@@ -138,9 +139,10 @@ class Mounts:
                 self.unbound[path] = name
         for path, volume in self._copied.items():
             if _is_in_any(path, self.unbound) and not _is_in_any(path, self._options.keep):
+                command = shell_command("lxc storage volume delete", self._pool(volume), volume)
                 self._findings.problems.append(
                     f'--no-bind: the volume "{volume}" has the copy of {path} from before --bind. For a new copy, run '
-                    f'"lxc storage volume delete {self._pool(volume)} {volume}". '
+                    f'"{command}". '
                     f"To use the old one, add --keep-copy {self._label(path)}"
                 )
         for path, service in self._host_paths():
@@ -258,9 +260,8 @@ class Mounts:
             if not definition.get("external"):
                 self._add_volume(name, {"size": str(settings.size(options["size"]))} if options else {})
             elif name not in self._site.volumes:
-                raise ValueError(
-                    f'it is external. Create it with "lxc storage volume create {self._pool(name)} {name}"'
-                )
+                command = shell_command("lxc storage volume create", self._pool(name), name)
+                raise ValueError(f'it is external. Create it with "{command}"')
         return name
 
     def _derived_name(self, label: str, *identity: str) -> str:

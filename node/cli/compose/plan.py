@@ -5,7 +5,6 @@ plan has exactly the steps that are left.
 """
 
 import json
-import shlex
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -14,6 +13,7 @@ from typing import Literal
 from urllib.parse import unquote, urlsplit
 
 from lxdnode.drivers.config import is_true
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.cli.application_spec import Devices
 from lxdnode.node.cli.compose import edits
 from lxdnode.node.cli.compose.local_files import FILES
@@ -235,7 +235,7 @@ def _conflicts(stack: Stack, site: Site) -> list[str]:
     # A second instance of such a service would take neither its DNS name nor its ports, but would write to its data.
     renamed = {name: found["config"].get("user.compose.name") for name, found in foreign.items()}
     missing = {service.instance for service in stack.services} - site.instances.keys()
-    renames = [f"lxc rename {name} {former}" for name, former in renamed.items() if former in missing]
+    renames = [shell_command("lxc rename", name, former) for name, former in renamed.items() if former in missing]
     if renames:
         problems.append(f"An instance of a service has been renamed. Stop it, and run: {' && '.join(renames)}")
     elif foreign and not owned_instances(stack.owner, site):
@@ -287,13 +287,14 @@ def _abandoned_copies(stack: Stack, site: Site) -> list[str]:
     for old in data_volumes(stack.owner, site):
         is_left = SOURCE in old["config"] and old["name"] not in stack.volumes
         for service, path in new.keys() & last_mounts(stack.owner, site, old) if is_left else ():
-            volume_name = f"{old['pool']} {old['name']}"
-            flag = f"--project {stack.owner.project}"
+            selector = (old["pool"], old["name"])
+            project = stack.owner.project
+            keep = shell_command("lxc storage volume set", *selector, f"{SOURCE}={new[service, path]}", project=project)
+            unset = shell_command("lxc storage volume unset", *selector, MOUNTS, project=project)
             problems.append(
                 f'{service} has its data for {path} in the volume "{old["name"]}", and ./{new[service, path]} lacks '
-                f'what it has written. If you have only renamed the directory, run "lxc storage volume set '
-                f'{volume_name} {shlex.quote(f"{SOURCE}={new[service, path]}")} {flag}". For a new copy, run '
-                f'"lxd-node compose down" and "lxc storage volume unset {volume_name} {MOUNTS} {flag}"'
+                f'what it has written. If you have only renamed the directory, run "{keep}". For a new copy, run '
+                f'"lxd-node compose down" and "{unset}"'
             )
     return problems
 

@@ -18,7 +18,7 @@ from lxdnode.node.cli.compose.project import Project
 from lxdnode.node.cli.compose.target import Target, with_target
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.logs import read_output
-from lxdnode.node.cli.output import endpoint_cells, escape_unprintable, format_option, show
+from lxdnode.node.cli.output import echo, endpoint_cells, escape_unprintable, format_option, show
 
 
 def _observe(target: Target, services: Sequence[str]) -> tuple[Stack, Site]:
@@ -111,7 +111,7 @@ def restart(target: Target, services: tuple[str, ...]) -> None:
     _report(target, "Restarted", restarts)
     # With Docker, this is how an edited configuration file takes effect.
     if any(stack.owner.owns(volume) and volume["config"].keys() & {COPY, SOURCE} for volume in site.volumes.values()):
-        click.echo('Note: if you have edited a file that a service mounts, run "lxd-node compose up" to apply that')
+        echo('Note: if you have edited a file that a service mounts, run "lxd-node compose up" to apply that')
 
 
 @click.command()

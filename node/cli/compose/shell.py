@@ -24,6 +24,7 @@ import click
 
 from lxdnode.drivers.errors import InvalidSetting
 from lxdnode.drivers.oci import invocation
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.cli import remotes
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.compose import deployment, selection
@@ -31,7 +32,7 @@ from lxdnode.node.cli.compose.executor import Executor
 from lxdnode.node.cli.compose.model import Json, Service, Site, Stack
 from lxdnode.node.cli.compose.project import POLL_INTERVAL, Project
 from lxdnode.node.cli.compose.target import Target, with_target
-from lxdnode.node.cli.output import escape_unprintable, yes_option
+from lxdnode.node.cli.output import echo, escape_unprintable, yes_option
 
 _END_CHECKS = 8
 _OTHER_IN_DOCKER = ("-f", "-p", "--name")
@@ -77,7 +78,8 @@ def exec_command(target: Target, session: _Session, service: str, command: tuple
     """Run COMMAND in the running instance of SERVICE, as the service's user. The exit status is the command's."""
     [instance] = target.instances(target.project.observe(), [service])
     if instance["status"] != "Running":
-        raise ApiError(f'The service "{service}" is not running. Run "lxd-node compose start {service}", or use "run"')
+        start = shell_command("lxd-node compose start", service)
+        raise ApiError(f'The service "{service}" is not running. Run "{start}", or use "run"')
     sys.exit(_execute(target.project, instance, session, _without_separator(command)))
 
 
@@ -121,12 +123,12 @@ def run(
             survey = deployment.Survey(target, site, select, services=[service], volume_size=volume_size)
             stack, site, steps = survey(site)
             for note in (note for note in stack.notes if note.startswith(f"{service}: ")):
-                click.echo(escape_unprintable(f"Note: {note}"))
+                echo(escape_unprintable(f"Note: {note}"))
             survey.show_copies(stack)
             survey.show_notes(stack, site)
             for step in steps:  # Creating and starting are what the user expects.
                 if step.action not in ("create", "start"):
-                    click.echo(escape_unprintable(f"First: {step}"))
+                    echo(escape_unprintable(f"First: {step}"))
             survey.approve(stack, site, steps, yes)
             Executor(project).up(stack, site, steps, survey)
             instance = project.get("instances", name)

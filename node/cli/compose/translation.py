@@ -14,6 +14,7 @@ from lxdnode.drivers.config import is_true
 from lxdnode.drivers.network import dns_aliases
 from lxdnode.drivers.oci import invocation
 from lxdnode.drivers.oci.reference import Reference
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.cli import application_spec
 from lxdnode.node.cli.application_spec import Devices, Port
 from lxdnode.node.cli.compose import privileges, settings
@@ -272,7 +273,8 @@ class _Translation:
             if definition.get("external"):
                 name = definition.get("name") or key
                 if name not in self._site.networks:
-                    raise ValueError(f'it is external. Create it with "lxc network create {name} --type=overlay"')
+                    command = shell_command("lxc network create", name, flags="--type=overlay")
+                    raise ValueError(f'it is external. Create it with "{command}"')
                 return name
         has_ipv6 = definition.get("enable_ipv6") or (":" in self._options.address and key == self._public_network)
         nat = "false" if definition.get("internal") else "true"

@@ -11,6 +11,7 @@ from itertools import chain, count
 from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.instance_type import CONTAINER
 from lxdnode.drivers.linux.cgroup import Layout
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.records.instances import Config, Devices
 
@@ -65,10 +66,10 @@ def check_drives(name: str, config: Mapping[str, str], devices: Devices) -> None
         ("cloud-init", "a", is_true(config.get(f"{PREFIX}cdrom_cloud_init")) and is_first_boot),
     ):
         if is_needed and not _has_drive(kind, devices):
-            raise Invalid(
-                f"This virtual machine image requires {article} {kind}:config disk be added. "
-                f"Run: lxc config device add {name} {_free_name(kind, devices)} disk source={kind}:config"
+            command = shell_command(
+                "lxc config device add", name, _free_name(kind, devices), "disk", f"source={kind}:config"
             )
+            raise Invalid(f"This virtual machine image requires {article} {kind}:config disk be added. Run: {command}")
 
 
 def _has_drive(kind: str, devices: Devices) -> bool:

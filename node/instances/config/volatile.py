@@ -10,6 +10,7 @@ from lxdnode.drivers.cpu_work import origin
 from lxdnode.drivers.linux import idmap
 from lxdnode.drivers.linux.idmap import MIN_RANGE_SIZE, IdMap, Range
 from lxdnode.drivers.oci.config import is_application
+from lxdnode.drivers.suggestions import quote_word
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.projects.addresses import are_separated
 from lxdnode.node.records.instance_keys import LEFT_FULL_POOL
@@ -44,8 +45,8 @@ def check_restored(instance: Expanded, action: str) -> None:
     if backup := instance.status.volatile.get(UNFINISHED_RESTORE):
         raise Invalid(
             f'Cannot {action} "{instance.name}": the restore of backup {backup} has not finished, so its volumes may '
-            f'be from different times. Repeat "lxd-node backup restore" with "--replace --backup {backup}", or unset '
-            f"{UNFINISHED_RESTORE} to use them as they are"
+            f'be from different times. Repeat "lxd-node backup restore" with "--replace --backup '
+            f'{quote_word(backup)}", or unset {UNFINISHED_RESTORE} to use them as they are'
         )
 
 

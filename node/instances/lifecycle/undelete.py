@@ -9,6 +9,7 @@ import msgspec
 
 from lxdnode.drivers.devices.disk import renamed_source, volume_name
 from lxdnode.drivers.rollback import Rollback
+from lxdnode.drivers.suggestions import quote_word
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NotFound
 from lxdnode.node.instances import db, snapshot_db
 from lxdnode.node.instances.addresses import dns_names
@@ -217,7 +218,7 @@ class Undelete:
                 raise Invalid(
                     f'Cannot restore instance "{entry.name}": its device "{disk.device}" would attach another volume '
                     f'named "{disk.name}" than before. Rename that volume, or leave the device out with '
-                    f"--without-device {disk.device}"
+                    f"--without-device {quote_word(disk.device)}"
                 )
         kept = {"last_used_at": status.last_used_at, "stateful": status.stateful}
         tx.put(STATUS, id, msgspec.structs.replace(expand(tx, id).status, **kept))
@@ -326,7 +327,7 @@ def _profiles(view: View, request: Request, ids: list[str], names: list[str]) ->
         else:
             raise Invalid(
                 f'Cannot restore the instance: its profile "{name}" has been deleted. Create it again, or leave it out '
-                f"with --without-profile {name}"
+                f"with --without-profile {quote_word(name)}"
             )
     return list(dict.fromkeys(current))
 

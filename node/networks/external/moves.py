@@ -7,6 +7,7 @@ import trio
 from msgspec.structs import replace
 
 from lxdnode.drivers.linux.timeouts import scaled_timeout
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.errors import Invalid, NodeError, not_found
 from lxdnode.node.members.db import name_of
 from lxdnode.node.members.members import Members
@@ -49,9 +50,10 @@ def _why_unreleased(view: View, candidates: Candidates, address: str) -> str:
     holding = holding_of(view, address)
     if not holding.member or holding.is_leased or holding.member in candidates.reachable:
         return ""
+    command = shell_command("lxd-node address move --force", address)
     return (
         f"{name_of(view, holding.member)} does not respond, and may still answer for it. Start that member, or make "
-        f'sure that its host is off and run "lxd-node address move --force {address}"'
+        f'sure that its host is off and run "{command}"'
     )
 
 
