@@ -66,7 +66,7 @@ async def change_member_state(request: ApiRequest) -> Response:
     "GET", "/1.0/cluster/members/<name>/evacuation", permission=Permission.ADMIN, extension="clustering_evacuation"
 )
 async def preview_evacuation(request: ApiRequest) -> Response:
-    """Show what an evacuation with the optional `mode` would do with a member's instances and external addresses."""
+    """Show what an evacuation with the optional `mode` would do with a member's instances and fixed addresses."""
     mode = request.query.get("mode", "")
     _check_mode(mode, MODES)
     view = await request.view()

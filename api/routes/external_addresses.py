@@ -23,14 +23,14 @@ _EXTENSION = "network_load_balancer"
     "GET", _ALL, permission=Permission.VIEW_RESOURCES, extension=_EXTENSION, response=list[AddressStatus]
 )
 async def list_addresses(request: ApiRequest) -> Response:
-    """List the external addresses of all projects, with their holders and their protection."""
+    """List the fixed addresses of all projects, with their members and their protection."""
     view = await request.view()
     return sync_list(map(Candidates(view, request.node.members).status, services(view)))
 
 
 @blueprint.api_route("POST", f"{_ALL}/<address>", permission=Permission.ADMIN, extension=_EXTENSION, body=AddressPost)
 async def move_address(request: ApiRequest) -> Response:
-    """Move an external address to another member, and wait until that member answers for it."""
+    """Move a fixed address to another member, and wait until that member answers for it."""
     body = await request.json(AddressPost)
     address = canonical(request.arguments["address"])
 

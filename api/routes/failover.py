@@ -64,7 +64,7 @@ async def replicate(request: ApiRequest) -> Response:
     body=FailoverPost,
 )
 async def fail_over(request: ApiRequest) -> Response:
-    """Fail over a protected instance now. It starts elsewhere once its member has killed it or lost its lease."""
+    """Fail over a protected instance now. It starts elsewhere once it has certainly stopped on its member."""
     node = request.node
     name = request.arguments["name"]
     id = instance_db.find(await request.view(), request.project, name)

@@ -125,7 +125,7 @@ async def list_recovered_backups(request: ApiRequest) -> Response:
 
 @blueprint.api_route("DELETE", _RECOVERY, permission=_ADMIN)
 async def confirm_recovery(request: ApiRequest) -> Response:
-    """Confirm that the old cluster is gone, which resumes backups, pruning and external addresses."""
+    """Confirm that the old cluster is gone, which resumes backups, pruning and fixed addresses."""
     await request.transact(disaster.confirm)
     return empty()
 

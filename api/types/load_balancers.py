@@ -1,4 +1,4 @@
-"""Request and response types of load balancers and external addresses."""
+"""Request and response types of load balancers and fixed addresses."""
 
 import msgspec
 
@@ -49,7 +49,7 @@ class NetworkLoadBalancerState(msgspec.Struct):
 
 
 class AddressPost(msgspec.Struct):
-    """Request to move an external address.
+    """Request to move a fixed address.
 
     Attributes:
         target: The next holder, or "" for any other member.

@@ -14,24 +14,26 @@ _COLUMNS = ("address", "project", "network", "type", "instances", "location", "i
 
 @click.group()
 def address() -> None:
-    """Manage the external addresses, which the forwards and load balancers of overlays listen on."""
+    """Manage the fixed addresses, which the forwards and load balancers of overlays listen on."""
 
 
 @address.command("list")
 @directory_option
 @format_option
 def list_addresses(directory: str | None, style: str) -> None:
-    """List the external addresses, the members that hold them, and whether they would fail over."""
+    """List the fixed addresses, the members that hold them, and whether they would fail over."""
     show(Client(state_directory(directory)).request("GET", ADDRESSES), _COLUMNS, style)
 
 
 @address.command()
 @directory_option
 @click.option("--target", default="", help="The member that is to hold the address. By default, any other.")
-@click.option("--force", is_flag=True, help="Confirm that the host of a holder that does not respond is switched off.")
+@click.option(
+    "--force", is_flag=True, help="Confirm that the unresponsive member that has the address is switched off."
+)
 @click.argument("listen_address")
 def move(directory: str | None, target: str, force: bool, listen_address: str) -> None:
-    """Move LISTEN_ADDRESS to another member, once its holder has withdrawn it or has lost its lease."""
+    """Move LISTEN_ADDRESS to another member, once the member that has the address has stopped answering for it."""
     url = f"{ADDRESSES}/{quote(listen_address, safe='')}"
     with progress(f"moving {listen_address}"):
         Client(state_directory(directory)).request("POST", url, {"target": target, "force": force})

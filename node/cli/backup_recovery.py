@@ -237,7 +237,7 @@ def _confirm(client: Client, plan: Any) -> None:
             echo(f"Error: cannot start {name}: {escape_unprintable(str(error))}", err=True)
             failed.append(name)
     client.request("DELETE", _RECOVERY)
-    echo("The recovery is complete. Backups, pruning and external addresses have resumed")
+    echo("The recovery is complete. Backups, pruning and fixed addresses have resumed")
     echo("To protect the recovered cluster now, run: lxd-node backup run")
     if failed:
         raise ApiError(

@@ -70,7 +70,7 @@ def show_member(directory: str | None, name: str, style: str) -> None:
 @click.argument("name")
 @format_option
 def evacuation_plan(directory: str | None, action: str, name: str, style: str) -> None:
-    """Show what "lxc cluster evacuate NAME" would do with each instance and external address. Nothing is changed."""
+    """Show what "lxc cluster evacuate NAME" would do with each instance and fixed address. Nothing is changed."""
     url = f"/1.0/cluster/members/{quote(name, safe='')}/evacuation?mode={quote(action, safe='')}"
     plan = Client(state_directory(directory)).request("GET", url)
     rows = [row | {"volumes": " ".join(row["volumes"])} for row in plan["instances"]]

@@ -90,7 +90,7 @@ def force(directory: str | None, project: str, yes: bool, copy: str, name: str) 
 
     An instance fails over with its stack, and with the instances that share its volumes.
 
-    It starts on another member once its own has confirmed that it is stopped, or that member's lease has expired.
+    It starts on another member as soon as it has certainly stopped on its current member.
 
     If its member is offline and no replica can take over, the older copies that members have are listed, each with the
     period of its writes. The chosen one is started, and the others are kept as diverged data.
@@ -205,7 +205,7 @@ def _diverged_url(project: str, name: str) -> str:
 @failover.command()
 @directory_option
 def drain(directory: str | None) -> None:
-    """Move this member's running protected instances, with all of their data, and its external addresses.
+    """Move this member's running protected instances, with all of their data, and its fixed addresses.
 
     Each is shut down, replicated and started again. One that cannot be moved without a loss keeps running here.
     "systemctl stop lxd-node" does this first.

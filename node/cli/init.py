@@ -256,7 +256,7 @@ def _summary(document: preseed.Preseed, free: int) -> str:
         command = shell_command("lxc storage set", pool["name"], "size=SIZE", target=target)
         lines.append(f"         The disk had {free >> 30}GiB free. To grow the pool, run: {command}")
     lines += [
-        f'Network: the overlay "{OVERLAY}". Reach its instances through a proxy device or an external address',
+        f'Network: the overlay "{OVERLAY}". Reach its instances through a proxy device or a fixed address',
         f"Trash:   deleted instances and volumes are kept for {TRASH_DAYS} days",
     ]
     if "cluster" in document:

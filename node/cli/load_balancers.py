@@ -57,7 +57,7 @@ def _with_balancer(command: Callable[..., None]) -> Any:
 
 @click.group("load-balancer")
 def load_balancer() -> None:
-    """Spread the connections to an external address over the instances of an overlay."""
+    """Spread the connections to a fixed address over the instances of an overlay."""
 
 
 @load_balancer.command("list")

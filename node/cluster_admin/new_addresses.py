@@ -82,7 +82,7 @@ async def _unfit_external_addresses(node: Node, addresses: Mapping[str, str]) ->
         notes = []
         for service in services(view):
             network = service.network
-            subject = f'The external address {service.address} (network "{network.name}", project "{network.project}")'
+            subject = f'The fixed address {service.address} (network "{network.name}", project "{network.project}")'
             if service.address in owners:
                 notes.append(f"{subject} is now the address of {owners[service.address]}. Replace it")
             elif links.segment_of(service.address) is None:

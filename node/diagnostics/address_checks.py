@@ -10,7 +10,7 @@ from lxdnode.node.records.external_addresses import services
 from lxdnode.node.records.notifications import Severity
 from lxdnode.node.records.offsite_backups import is_paused
 
-_MOVE = 'Fix that cause, or move the address with "{move}"'
+_MOVE = 'Correct the problem that the message names, or move the address to another member with "{move}"'
 _FINDINGS: dict[Problem, tuple[str, Severity, str]] = {
     Problem.DOWN: (FindingType.ADDRESS_DOWN, "high", _MOVE),
     Problem.NO_FAILOVER: (FindingType.ADDRESS_NO_FAILOVER, "moderate", _MOVE),
@@ -22,12 +22,13 @@ _FINDINGS: dict[Problem, tuple[str, Severity, str]] = {
     Problem.SILENT_GATEWAY: (
         FindingType.ADDRESS_SILENT_GATEWAY,
         "high",
-        "Check the router, and the members' default routes. Clients beyond the LAN may not be served",
+        "Check the router, and the members' default routes. Clients outside your LAN may not reach the address",
     ),
     Problem.NO_GATEWAY: (
         FindingType.ADDRESS_NO_GATEWAY,
         "low",
-        "Give the members a default route on that interface, with a higher metric if they have another",
+        "Give each member a default route on its LAN interface. If the member already has another default route, "
+        "give the new route a higher metric",
     ),
 }
 """The type, severity and remedy of each problem."""
@@ -49,7 +50,7 @@ async def check_external_addresses(context: Context) -> list[Finding]:
             finding = Finding(
                 type,
                 severity,
-                f'External address {service.address} of network "{network}": {state.message}',
+                f'Fixed address {service.address} of network "{network}": {state.message}',
                 remedy_for(state.problem, service.address, candidates),
                 service.address,
                 db.url_of(service),
@@ -64,7 +65,7 @@ async def check_external_addresses(context: Context) -> list[Finding]:
             finding = Finding(
                 FindingType.ADDRESS_TARGET_VACANT,
                 "moderate" if is_outage else "low",
-                f"External address {service.address} {vacant.message}",
+                f"Fixed address {service.address} {vacant.message}",
                 vacant.remedy,
                 service.address,
                 db.url_of(service),

@@ -14,7 +14,7 @@ from lxdnode.node.offsite_backups.coverage import Coverage
 from lxdnode.node.records.offsite_backups import SCHEDULE, TARGETS, is_paused
 from lxdnode.node.store.tables import View
 
-_STATUS = '"lxd-node backup status" shows the state of all objects'
+_STATUS = '"lxd-node backup status" shows the state of all backups'
 _MAX_NAMED = 10
 _PROBLEMS = {"Failed": FindingType.BACKUP_FAILED, "Overdue": FindingType.BACKUP_OVERDUE}
 
@@ -66,7 +66,7 @@ def _finding(view: View, target: str, type: FindingType, group: list[Coverage], 
         remedy = f'Correct the instance or its test command, and run "lxd-node backup test NAME". {_STATUS}'
     else:
         message = f'The backups of {names} on target "{target}" are not up to date. {group[0].message}'
-        remedy = f'Fix that cause, and run "lxd-node backup run". {_STATUS}'
+        remedy = f'Correct the error in the message, and then run "lxd-node backup run". {_STATUS}'
     member, *others = {coverage.subject.member for coverage in group}
     cause = name_of(view, member) if type is FindingType.BACKUP_OVERDUE and member and not others else ""
     return Finding(type, "high", message, remedy, subject, targets.target_url(target), cluster_wide=True, cause=cause)
@@ -79,7 +79,7 @@ def _targets(view: View) -> Iterator[Finding]:
         except DriverError as error:
             yield Finding(FindingType.RESTIC_MISSING, "high", "This member cannot make or restore backups", str(error))
     if is_paused(view):
-        message = "This cluster was recovered from backups. Its backups, autostart and external addresses are paused"
+        message = "This cluster was recovered from backups. Its backups, autostart and fixed addresses are paused"
         remedy = "When the old cluster is gone, run: lxd-node backup recover --old-cluster-is-gone"
         yield Finding(FindingType.RECOVERY_NOT_CONFIRMED, "moderate", message, remedy, cluster_wide=True)
     for id, target in view.all(TARGETS):
@@ -93,5 +93,5 @@ def _targets(view: View) -> Iterator[Finding]:
             message = f"The last verification or pruning has failed: {failure}"
             verify = shell_command("lxd-node backup target verify", target.name)
             prune = shell_command("lxd-node backup target prune", target.name)
-            remedy = f'Fix that cause, and run "{verify}" or "{prune}"'
+            remedy = f'Correct the error in the message, and then run "{verify}" or "{prune}"'
             yield Finding(FindingType.BACKUP_MAINTENANCE_FAILED, "moderate", message, remedy, *about, cluster_wide=True)

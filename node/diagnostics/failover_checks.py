@@ -23,7 +23,9 @@ from lxdnode.node.records.lifecycle_events import url
 from lxdnode.node.records.projects import explicit_project, qualify
 from lxdnode.node.storage import pool_contents
 
-_REMEDY = 'Fix that cause. "lxd-node failover list" shows the state of all protected instances'
+_REMEDY = (
+    'Correct the problem that the message names. "lxd-node failover list" shows the state of all protected instances'
+)
 
 
 async def check_failover(context: Context) -> list[Finding]:
@@ -118,7 +120,7 @@ def _too_large(instance: Expanded, current: status.FailoverStatus) -> Finding:
         FindingType.CANNOT_FAIL_OVER,
         "high",
         f'Instance "{instance.qualified_name}": {current.message}',
-        f"Delete such files, or allow more with: {command}",
+        f"Delete such files from the instance, or allow larger replicas with: {command}",
         instance.qualified_name,
         url("instances", instance.name, project=instance.project),
     )
@@ -146,9 +148,9 @@ def _left_full_pool(instance: Expanded) -> Finding:
     return Finding(
         FindingType.LEFT_FULL_POOL,
         "moderate",
-        f'Instance "{instance.qualified_name}" was handed over because pool "{pool}" was full on its previous '
-        "member. It will not leave a full pool by itself again until you allow that",
-        f"Find out what has filled that pool, and then run: {command}",
+        f'Instance "{instance.qualified_name}" moved to another member, because pool "{pool}" was full on its '
+        "previous member. If its pool fills up again, the instance will not move a second time until you allow that",
+        f"Find out what has filled the pool. Then, to allow another automatic move, run: {command}",
         instance.qualified_name,
         url("instances", instance.name, project=instance.project),
     )
@@ -160,7 +162,7 @@ def _unencrypted_replica(instance: Expanded, current: status.FailoverStatus) -> 
         "moderate",
         f'The replica of instance "{instance.qualified_name}" is stored in plain text on {current.standby}, although '
         f'pool "{current.unencrypted_pool}" is encrypted on {current.location}',
-        f"Encrypt that pool on {current.standby} too, or name an encrypted member in {FAILOVER_STANDBY}",
+        f"Encrypt the pool on {current.standby} too, or name an encrypted member in {FAILOVER_STANDBY}",
         instance.qualified_name,
         url("instances", instance.name, project=instance.project),
     )
@@ -188,13 +190,15 @@ def _diverged_data(context: Context) -> Iterator[Finding]:
         message = f"{owner} lacks {copies.period(copy.since, copy.until)}, which a failover has left {place}"
         remedy = (
             f"While {copy.location} is online, {inspect} lets you read those files, and starts nothing. "
-            f"If you are sure that you need none, run {discard}"
+            f"If you are sure that you need none of the files, run {discard}"
         )
         # Without its instance, it may be the only copy.
         is_spare = all(part.record.transfer != "partial" for part in entry.parts) and all(instances)
         if is_spare:
-            message = f"{owner} has failed over with all of its data. A spare copy of that is {place}"
-            remedy = f"It was kept because the new member was offline. Once the instance runs again, run {discard}"
+            message = f"{owner} has failed over with all of its data. A spare copy of the data is {place}"
+            remedy = (
+                f"The copy was kept because the new member was offline. Once the instance runs again, run {discard}"
+            )
         yield Finding(
             FindingType.DIVERGED_DATA,
             "low" if is_spare else "moderate",
@@ -245,7 +249,7 @@ def _recent_failovers(context: Context) -> Iterator[tuple[Instance, Finding]]:
         remedy = "This warning ends after a day"
         if last.lost_since:
             loss = f"Any writes after {in_message(last.lost_since)} are missing"
-            remedy = f"{copies.command('diverged list', instance.project)} shows where they are, if there were some"
+            remedy = f"{copies.command('diverged list', instance.project)} shows where any missing writes are kept"
         finding = Finding(
             FindingType.FAILED_OVER,
             "moderate" if last.lost_since else "low",

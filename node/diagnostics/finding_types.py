@@ -69,7 +69,7 @@ class FindingType(StrEnum):
     DISK_LIMIT_NOT_ENFORCED = "Project disk limit is not enforced"
     VOLUME_SIZE_NOT_ENFORCED = "Volume size is not enforced"
     LOWERED_LIMIT_NOT_IN_EFFECT = "Lowered limit is not in effect"
-    PROJECT_NEAR_BUDGET = "Project is near its budget"
+    PROJECT_NEAR_BUDGET = "Project is near a limit"
     PLACEMENT_GROUP_NOT_FOLLOWED = "Placement group is not followed"
 
     # Storage
@@ -86,12 +86,12 @@ class FindingType(StrEnum):
     OVERLAY_TUNNEL_BLOCKED = "Overlay tunnel is blocked"
     OVERLAY_MTU_TOO_LARGE = "Overlay MTU is too large"
     ACL_LOGGING_DISABLED = "ACL logging is disabled"
-    ADDRESS_DOWN = "External address is down"
-    ADDRESS_NO_FAILOVER = "External address cannot fail over"
-    ADDRESS_LOST_BACKENDS = "External address does not reach some backends"
-    ADDRESS_SILENT_GATEWAY = "Gateway of an external address does not answer"
-    ADDRESS_NO_GATEWAY = "External address has no gateway to probe"
-    ADDRESS_TARGET_VACANT = "External address has a target without an instance"
+    ADDRESS_DOWN = "Fixed address is down"
+    ADDRESS_NO_FAILOVER = "Fixed address cannot fail over"
+    ADDRESS_LOST_BACKENDS = "Fixed address does not reach some backends"
+    ADDRESS_SILENT_GATEWAY = "Gateway of a fixed address does not answer"
+    ADDRESS_NO_GATEWAY = "Fixed address has no gateway to probe"
+    ADDRESS_TARGET_VACANT = "Fixed address has a target without an instance"
 
     # Failover
     CANNOT_FAIL_OVER = "Instance cannot fail over"
@@ -100,7 +100,7 @@ class FindingType(StrEnum):
     LEFT_FULL_POOL = "Instance has left a full pool"
     REPLICA_NOT_ENCRYPTED = "Replica is not encrypted"
     FAILOVER_ERROR = "Failover error"
-    LEASE_PROBLEM = "Lease or watchdog problem"
+    LEASE_PROBLEM = "Protected instances are at risk"
     FAILED_OVER = "Instance has failed over"
     DIVERGED_DATA = "Diverged data"
 

@@ -34,12 +34,16 @@ from lxdnode.node.store.tables import View
 
 _OUT_OF_MEMORY = "Raise its limits.memory, or free memory on its member. "
 _REMEDIES = {
-    FindingType.INSTANCE_RESTARTING: ('"{console}" shows its output. Fix the cause, or run "{stop}"'),
-    FindingType.INSTANCE_DOWN: ('Fix the cause and run "{start}". If it is meant to stay stopped, run "{stop}"'),
-    FindingType.INSTANCE_UNHEALTHY: (
-        '"{health}" shows the last probe. Repair the service, or correct the healthcheck.* keys'
+    FindingType.INSTANCE_RESTARTING: (
+        '"{console}" shows the output of the instance. Correct the error that it shows, or run "{stop}"'
     ),
-    FindingType.INSTANCE_UPDATE_FAILED: 'Fix that cause, and run "{update}"',
+    FindingType.INSTANCE_DOWN: (
+        'Correct the error in the message, and run "{start}". If the instance is meant to stay stopped, run "{stop}"'
+    ),
+    FindingType.INSTANCE_UNHEALTHY: (
+        '"{health}" shows the latest health check. Repair the service, or correct the healthcheck.* keys'
+    ),
+    FindingType.INSTANCE_UPDATE_FAILED: 'Correct the error in the message, and then run "{update}"',
     FindingType.DNS_ALIAS_INACTIVE: (
         'Remove the alias from dns.aliases with "{edit}". Or free the name, and restart the instance'
     ),

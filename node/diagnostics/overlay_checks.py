@@ -60,7 +60,7 @@ def _url(network: Network) -> str:
 
 def _not_applied(network: Network, error: str) -> Finding:
     message = f'Overlay "{network.name}" does not work on this member: {error}'
-    remedy = "Remove the cause. The daemon keeps retrying"
+    remedy = "Correct the error in the message. lxd-node keeps trying to start the overlay"
     return Finding(FindingType.NETWORK_UNAVAILABLE, "high", message, remedy, _url(network), _url(network))
 
 

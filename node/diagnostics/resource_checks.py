@@ -70,7 +70,7 @@ async def check_pools(context: Context) -> list[Finding]:
             message = f'Storage pool "{pool.name}" is unavailable: {failure}'
             step = "Repair the pool's source and restart lxd-node"
             if failure == state.reason:
-                step = "Fix that cause, and lxd-node tries again within a minute"
+                step = "Correct the error in the message. lxd-node tries the pool again within a minute"
             remedy = f"{step}. Delete the pool only if its data is not needed"
             findings.append(Finding(FindingType.POOL_UNAVAILABLE, "high", message, remedy, pool.name, url))
     return findings
@@ -183,7 +183,7 @@ async def check_networks(context: Context) -> list[Finding]:
         if state.reason:
             name = qualify(network.project, network.name)
             message = f'Network "{name}" is unavailable: {state.reason}'
-            remedy = "Remove the cause, or change or delete the network"
+            remedy = "Correct the error in the message, or change or delete the network"
             url = with_project(f"/1.0/networks/{network.name}", network.project)
             findings.append(Finding(FindingType.NETWORK_UNAVAILABLE, "high", message, remedy, name, url))
         elif state.state == "created" and network.type == "bridge":

@@ -16,11 +16,11 @@ from lxdnode.node.records.settings import SETTINGS
 from lxdnode.node.records.storage import POOLS, VOLUMES, custom_volume_url
 from lxdnode.node.store.tables import View
 
-_REMEDY = "Fix the cause; the daemon keeps retrying. Its log is in: journalctl -u lxd-node"
+_REMEDY = "Correct the error in the message. lxd-node keeps retrying. Its log is in: journalctl -u lxd-node"
 _MAX_NAMED = 10
 """Findings for one action. The rest share one, so that a failed pool does not cause thousands of warnings."""
 _KEYED_BY_INSTANCE = (INSTANCES.name, STATUS.name, HELD_ALLOCATIONS.name)
-_NOUNS = {IMAGES.name: "image", SETTINGS.name: "setting", HOLDINGS.name: "external address"}
+_NOUNS = {IMAGES.name: "image", SETTINGS.name: "setting", HOLDINGS.name: "fixed address"}
 """The tables whose IDs are the names that users know."""
 
 
@@ -44,7 +44,7 @@ async def check_tasks(context: Context) -> list[Finding]:
             findings.append(Finding(FindingType.TASK_FAILED, "moderate", message, _REMEDY, action))
     if error := node.operations.journal.error:
         message = f"The outcomes of operations cannot be saved, and a restart would lose them: {error}"
-        remedy = "Fix the cause. The daemon tries again when its next operation ends"
+        remedy = "Correct the error in the message. lxd-node tries again when its next operation ends"
         findings.append(Finding(FindingType.TASK_FAILED, "moderate", message, remedy, "operation journal"))
     return findings
 

@@ -151,7 +151,7 @@ def _plan(node: Node, member: int, lease: Lease, cold_start: ColdStart) -> Lease
                 problems[id] = f"{error}{copies.advice(view, instance)}"
                 continue
             if unfenced := groups.names(one for one in group if one.id not in lease.containers):
-                problems[id] = f"{unfenced} of its group may still run, for lack of a lease. Start that member"
+                problems[id] = f"{unfenced} of its group may still be running on the failed member. Start that member"
             elif reason := _reason_to_wait(node, instance, lease, cold_start):
                 force = copies.command("force", instance.project, instance.name)
                 problems[id] = f"{reason}. Start that member, or run {force}"

@@ -269,7 +269,9 @@ def _failure(view: View, instance: Expanded, members: Members) -> str:
     owner = instance.record.member
     lease = view.get(LEASES, str(owner))
     if lease and lease.state != "active":
-        return "its member has lost its lease" if lease.state == "expired" else "its member does not renew its lease"
+        if lease.state == "expired":
+            return "its member has lost contact with the cluster"
+        return "its member has stopped reporting to the cluster"
     pool = failover_policy.failed_pool(instance, members, owner)
     return pool and f'its storage pool "{pool}" has failed'
 
@@ -303,4 +305,4 @@ def _why_unprotected(view: View, instance: Expanded, usable: list[GroupReplica],
         if all(obstacles):
             return f"its standby {name_of(view, usable[0].member)} {obstacles[0]}"
     is_listed = lease is not None and all(one.id in lease.containers for one in groups.of(view, instance))
-    return "" if is_listed else "its member has no lease for it yet"
+    return "" if is_listed else "its member is still setting up failover for it"

@@ -113,7 +113,7 @@ def _takeover_reason(view: View, id: str, member: int, release: db.Release | Non
         ):
             return handover.reason
     if db.is_assigned(view, id, member):
-        return "its member had lost its lease"
+        return "its member had lost contact with the cluster"
     raise NodeError("The instance no longer needs a failover, or is being moved")
 
 

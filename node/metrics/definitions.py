@@ -115,7 +115,7 @@ MEMBER_METRICS = (
         "lxd_node_external_address_protected",
         "gauge",
         ("address", "network", "project"),
-        "1 if an external address that this member holds would fail over.",
+        "1 if a fixed address that this member holds would fail over.",
     ),
     Metric(
         "lxd_node_notification_channel_up",

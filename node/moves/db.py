@@ -84,8 +84,8 @@ def begin(
     lease = tx.get(LEASES, str(instance.member)) if is_abandoned else None
     if lease and id in lease.containers and lease.state != "expired":
         raise NodeError(
-            f'Cannot move instance "{instance.name}": it may run on its offline member until the lease of that '
-            "member expires. Wait for its failover"
+            f'Cannot move instance "{instance.name}": it may still be running on its offline member. '
+            "Wait for its failover"
         )
     if is_abandoned:
         phases.act_as(tx, id, phases.Role.RESCUER)

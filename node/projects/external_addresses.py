@@ -39,7 +39,7 @@ def check_new(tx: Tx, name: str, address: str) -> None:
             raise Forbidden(f"The listen address {address} is granted to another project by {SUBNETS}")
     if (limit := _limit(project)) < float("inf") and len(_addresses(tx, name)) >= limit:
         raise Forbidden(
-            f'Reached maximum number of external addresses in project "{name}": {ADDRESS_LIMIT} is {limit:.0f}'
+            f'Reached maximum number of fixed addresses in project "{name}": {ADDRESS_LIMIT} is {limit:.0f}'
         )
 
 
@@ -54,6 +54,6 @@ def check_transaction(tx: Tx) -> None:
         for address in addresses:
             if is_restricted(project) and not _is_granted(project, address):
                 raise Invalid(
-                    f'Project "{project.name}" uses the external address {address}: add it to {SUBNETS}, or delete '
+                    f'Project "{project.name}" uses the fixed address {address}: add it to {SUBNETS}, or delete '
                     "its forward or load balancer first"
                 )

@@ -104,7 +104,7 @@ def check_size(targets: Sequence[Port]) -> None:
     ranges = sum(target.listen_port.count(",") + target.target_port.count(",") + 1 for target in targets)
     if len(targets) > MAX_TARGETS or ranges > _MAX_RANGES:
         raise ValueError(
-            f"An external address can have at most {MAX_TARGETS} targets with {_MAX_RANGES} listed ports: use ranges"
+            f"A fixed address can have at most {MAX_TARGETS} targets with {_MAX_RANGES} listed ports: use ranges"
         )
 
 

@@ -66,7 +66,7 @@ class Survey:
         select: Returns the part of the stack that the command is about.
         services: The services that the command names, which activates their profiles.
         protect: Whether the stack is to be protected. None leaves it as it is.
-        address: The external address, or "" for none. None leaves it as it is, or as it was before `down`.
+        address: The fixed address, or "" for none. None leaves it as it is, or as it was before `down`.
     """
 
     def __init__(
@@ -210,7 +210,7 @@ def _new_outside_uses(stack: Stack, site: Site) -> list[str]:
 
 @click.command()
 @click.option("--protect/--no-protect", default=None, help='Also do what "lxd-node protect" or "unprotect" does.')
-@click.option("--address", help='The external address for the ports, or "" for the hosts. By default, as before.')
+@click.option("--address", help='The fixed address for the ports, or "" for the hosts. By default, as before.')
 @volume_size_option
 @click.option("--remove-orphans", is_flag=True, help="Delete the instances of services that are not in the file.")
 @click.option("--no-deps", is_flag=True, help="Leave the services that SERVICES depend on as they are.")
@@ -317,7 +317,7 @@ def _show_plan(steps: Sequence[Step | str]) -> None:
 @click.argument("named", metavar="[SERVICES]...", nargs=-1)
 @with_target
 def down(target: Target, volumes: bool, yes: bool, named: tuple[str, ...]) -> None:
-    """Stop and delete the stack's instances, networks and external address.
+    """Stop and delete the stack's instances, networks and fixed address.
 
     Its volumes are kept. The next "up" gives the stack the same protection and the same address again.
     With SERVICES, it only stops those services.

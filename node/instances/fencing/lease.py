@@ -362,5 +362,5 @@ class LeaseHolder:
 
 def _delete(tx: Tx, member: int) -> None:
     if has_leased_addresses(tx, member):  # A claim whose outcome was unknown has committed.
-        raise NodeError("The lease is still needed for an external address")
+        raise NodeError("The lease is still needed for a fixed address")
     tx.delete(LEASES, str(member))

@@ -46,7 +46,7 @@ from lxdnode.raft.node import RaftNode
 
 logger = structlog.get_logger(__name__)
 T = TypeVar("T")
-_REPORT = Subject("report the interfaces for external addresses", "", "")
+_REPORT = Subject("report the interfaces for fixed addresses", "", "")
 TASK = "external-addresses"
 _TABLES = (HOLDINGS, REACH, FORWARDS, LOAD_BALANCERS, LEASES, SETTINGS, MEMBERS, MEMBER_SETTINGS, HEALTH)
 _INTERVAL = 2.0
@@ -233,7 +233,7 @@ class _Holder:
                 reaches[service.address] = reach
         for batch in in_batches(reaches):
             changed = {address: reaches[address] for address in batch}
-            await self._commit(partial(db.report, member=member, reaches=changed), "check the external addresses")
+            await self._commit(partial(db.report, member=member, reaches=changed), "check the fixed addresses")
 
     async def _follow(self, links: Links, address: str) -> None:
         view = self._node.store.view()
@@ -272,7 +272,7 @@ class _Holder:
             is_awaiting = target not in successors if target else UNCHECKED in candidates.obstacles(address).values()
             turn = successors.index(self._node.member) + is_awaiting
             if waited >= turn * scaled_timeout(_TURN) and await self._claim(view, address):
-                logger.info("took an external address", address=address)
+                logger.info("took a fixed address", address=address)
 
     async def _claim(self, view: View, address: str) -> bool:
         is_leased = not db.why_not_automatic(view)
@@ -285,7 +285,7 @@ class _Holder:
         self._claimed.pop(address, None)
         revision = view.revision(HOLDINGS, address)
         claim = partial(db.claim, address=address, member=self._node.member, revision=revision, is_leased=is_leased)
-        if not await self._commit(claim, f"hold the external address {address}"):
+        if not await self._commit(claim, f"hold the fixed address {address}"):
             return False
         await self._node.watermark.advance()  # The next daemon process must not withdraw it for lack of this entry.
         self._claimed[address] = is_leased
@@ -304,7 +304,7 @@ class _Holder:
             applied = await self.host.announce(address, is_leased=holding.is_leased)
             if applied and applied != holding.applied:
                 update = partial(db.update, address=address, old=holding, new=replace(holding, applied=applied))
-                await self._commit(update, f"announce the external address {address}")
+                await self._commit(update, f"announce the fixed address {address}")
 
     async def _hand_over(self, view: View, address: str) -> bool:
         """Take the next step of a move, if the address has to move and can. Return whether there was one."""
@@ -314,13 +314,13 @@ class _Holder:
         target = 0 if decision.member == holding.member else decision.member
         if target != holding.target:
             update = partial(db.update, address=address, old=holding, new=replace(holding, target=target))
-            await self._commit(update, f"move the external address {address}")
+            await self._commit(update, f"move the fixed address {address}")
             return True
         if target not in situation.successors:
             return False
         if situation.is_automatic and db.lease_state(view, target) != "active":
             return False  # Until its successor has a lease, the address is better off here.
-        logger.info("passing an external address on", address=address, reason=f"this member {decision.reason}")
+        logger.info("passing a fixed address on", address=address, reason=f"this member {decision.reason}")
         await self._release(address, time.time() if situation.paths.does_better(target, holding.member) else 0.0)
         return True
 
@@ -345,7 +345,7 @@ class _Holder:
     async def _release(self, address: str, rerouted_at: float = 0.0) -> None:
         await self._withdraw(address)
         release = partial(db.release, address=address, member=self._node.member, rerouted_at=rerouted_at)
-        await self._commit(release, f"release the external address {address}")
+        await self._commit(release, f"release the fixed address {address}")
 
     async def _withdraw(self, address: str) -> None:
         self._claimed.pop(address, None)

@@ -66,7 +66,7 @@ async def wait_until_left(node: Node, member: int) -> None:
     await _wait(node, lambda view: _has_left(view, member))
     if left := preview(node, member):
         reasons = (f"{move.address} ({move.reason or f'{move.target} has not taken it yet'})" for move in left)
-        raise NodeError(f"External addresses remain on {name_of(node.store.view(), member)}: {', '.join(reasons)}")
+        raise NodeError(f"Fixed addresses remain on {name_of(node.store.view(), member)}: {', '.join(reasons)}")
 
 
 async def wait_for_handover(node: Node, seconds: float) -> None:
@@ -106,7 +106,7 @@ def request(tx: Tx, members: Members, address: str, target: int | None, *, force
         Invalid: The address cannot move there.
     """
     if find_service(tx, address) is None:
-        raise not_found("External address", address)
+        raise not_found("Fixed address", address)
     holding = holding_of(tx, address)
     if target == holding.member:
         tx.put(HOLDINGS, address, replace(holding, target=0))

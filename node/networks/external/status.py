@@ -97,7 +97,7 @@ class Candidates:
                 "is joining or leaving the cluster": member.phase != "member",
                 "does not respond": member.number not in self.reachable,
                 "is shutting down": member.number in stopping,
-                "cannot renew its lease": member.number in without_lease,
+                "cannot report to the cluster": member.number in without_lease,
             }
             return next((reason for reason, applies in reasons.items() if applies), "")
 
@@ -194,11 +194,12 @@ class Candidates:
         holding = holding_of(view, address)
         holder = name_of(view, holding.member)
         stuck = self.why_stuck(address)
-        risk = db.why_not_automatic(view) or stuck or ("" if holding.is_leased else f"{holder} has no lease for it yet")
+        unprepared = "" if holding.is_leased else f"{holder} is still setting up failover for it"
+        risk = db.why_not_automatic(view) or stuck or unprepared
         if not holding.member and is_paused(view):
             return _down("the old cluster may still hold it, because the disaster recovery is not confirmed")
         if not holding.member:
-            waiting = f"its removed holder gets {holding.delay:.0f} seconds to withdraw it" if holding.delay else ""
+            waiting = f"a removed member gets {holding.delay:.0f} seconds to give it up" if holding.delay else ""
             return _down(stuck or waiting) if stuck or waiting else State("Moving", "a member is taking it")
         if failure := self._failure(address):
             return _down(f"{holder} {failure}, and {risk or 'another member will take over'}")
@@ -218,7 +219,7 @@ class Candidates:
         if holding.member not in self.reachable:  # As during a restart. If it lasts, the member is reported as offline.
             return State("Unprotected", f"the daemon of {holder} does not respond, but its host still answers")
         if holding.is_leased and db.lease_state(view, holding.member) != "active":
-            return State("Unprotected", f"{holder} does not renew its lease", Problem.NO_FAILOVER)
+            return State("Unprotected", f"{holder} has stopped reporting to the cluster", Problem.NO_FAILOVER)
         lost = ", ".join(paths.lost_backends(holding.member))
         if lost:
             return State("Unprotected", f"{holder} does not reach the backends on {lost}", Problem.LOST_BACKENDS)
@@ -238,7 +239,7 @@ class Candidates:
         if holding.member not in self.reachable and (is_fenced or not self._is_host_up(address, holding.member)):
             return "does not respond"
         if is_fenced:
-            return "has lost its lease"
+            return "has lost contact with the cluster"
         return announcement_problem(self._view, address, holding.member)
 
     def _is_host_up(self, address: str, holder: int) -> bool:

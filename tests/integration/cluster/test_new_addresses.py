@@ -99,7 +99,7 @@ def test_cluster_resumes_after_all_addresses_have_changed(cluster: Cluster) -> N
 
     assert "does not have the address 10.102.0.9:8443" in set_addresses(first, NEW | {"m1": "10.102.0.9"}, check=False)
     set_addresses(restarted, NEW | {"m1": "10.102.0.9"})
-    assert f"The external address {EXTERNAL} " in set_addresses(restarted, NEW)
+    assert f"The fixed address {EXTERNAL} " in set_addresses(restarted, NEW)
     with pytest.raises(ApiError, match=r"No quorum.*m1 \(10.102.0.1:8443\)"):
         restarted.post("/1.0/profiles", {"name": "early"})
     restarted.kill()

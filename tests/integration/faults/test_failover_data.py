@@ -244,7 +244,7 @@ def test_member_that_cannot_get_a_lease_still_serves_its_rows(cluster: Cluster, 
         within(30, "m1 is full", is_full)
         cluster[1].signal(signal.SIGSTOP)
         try:
-            service.wait_for_status("Failing over", "does not renew its lease")
+            service.wait_for_status("Failing over", "has stopped reporting to the cluster")
         finally:
             cluster[1].signal(signal.SIGCONT)
         configure(service.api, threshold=failover.PATIENT)

@@ -33,7 +33,7 @@ FORWARDS = "/1.0/networks/front/forwards"
 BALANCERS = "/1.0/networks/front/load-balancers"
 PUBLIC = {4: "10.94.0.100", 6: f"{SEGMENT6}100"}
 UP_METRIC = "lxd_node_external_address_up"
-VACANT = "External address has a target without an instance"
+VACANT = "Fixed address has a target without an instance"
 BOTH = pytest.mark.parametrize("version", [4, 6])
 
 
@@ -517,7 +517,7 @@ def test_without_failover_a_dead_holder_needs_force_and_does_not_take_the_addres
     holder = site.hold_on_m3(0)
     failover.power_off(holder)
     assert "m3 does not respond" in wait_status(site.api, PUBLIC[4], "Down")["message"]
-    within(30, "doctor reports it", lambda: f"External address {PUBLIC[4]}" in site.doctor())
+    within(30, "doctor reports it", lambda: f"Fixed address {PUBLIC[4]}" in site.doctor())
     within(20, "the metric", lambda: scrape(site.cluster.leader()).value(UP_METRIC, address=PUBLIC[4]) == 0)
 
     def moved(*options: str) -> str:

@@ -46,7 +46,7 @@ export const FORWARD: Kind = {
   noun: "forward",
   title: "Forwards",
   path: "forwards",
-  purpose: "A forward passes the connections to an external address on to instances.",
+  purpose: "A forward passes the connections to a fixed address on to instances.",
   networkTypes: ["bridge", "overlay"],
   fields: ["description", "config", "ports"],
   form: (value, change) => (
@@ -77,7 +77,7 @@ export const LOAD_BALANCER: Kind = {
   noun: "load balancer",
   title: "Load balancers",
   path: "load-balancers",
-  purpose: "A load balancer spreads the connections to an external address over several instances.",
+  purpose: "A load balancer spreads the connections to a fixed address over several instances.",
   networkTypes: ["overlay"],
   fields: ["description", "config", "backends", "ports"],
   entity: "network-load-balancer",
@@ -263,9 +263,9 @@ export function ExternalAddresses() {
     query(path`/networks/${network}/${type}s/${address}`, { project });
   if (!rows.length) return null;
   return (
-    <Section title="External addresses">
+    <Section title="Fixed addresses">
       <Table
-        label="external addresses"
+        label="fixed addresses"
         rows={rows}
         id={(row) => row.address}
         empty={null}
