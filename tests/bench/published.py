@@ -1,4 +1,4 @@
-"""Load the committed benchmark results, from which doc/development/benchmarks.md and the README's comparison are generated."""
+"""Load the committed benchmark results, from which the page on benchmarks and the README's table are generated."""
 
 import json
 from dataclasses import dataclass

@@ -28,6 +28,15 @@ ln -s /dev/stdout rootfs/var/log/nginx/access.log
 ln -s /dev/stderr rootfs/var/log/nginx/error.log
 tar -C rootfs -cf - . | gzip -1 >image.tar
 """
+_CADDY_RECIPE = r"""
+set -e
+apt-get download caddy
+dpkg -x caddy_*.deb package
+mkdir -p rootfs/usr/bin
+cp package/usr/bin/caddy rootfs/usr/bin
+cp -L --parents $(ldd rootfs/usr/bin/caddy | grep -o '/[^ ]*') rootfs
+tar -C rootfs -cf - . | gzip -1 >image.tar
+"""
 _NGINX_CONFIG = """
 user www-data;
 error_log /var/log/nginx/error.log notice;
@@ -180,6 +189,15 @@ def nginx() -> OciImage:
     files = layer({"etc/nginx/nginx.conf": _NGINX_CONFIG, "www/index.html": "nginx"})
     config = {"Cmd": ["nginx", "-g", "daemon off;"], "Env": [_PATH], "StopSignal": "SIGQUIT"}
     return OciImage((*shell().layers, program, files), config)
+
+
+@cache
+def caddy() -> OciImage:
+    """Return Caddy on top of `shell`, with the paths and the command of its official image."""
+    program = Layer.from_gzip(cached(CACHE / "oci-caddy", _CADDY_RECIPE).read_bytes())
+    files = layer({"etc/caddy/Caddyfile": ":80\n"})
+    command = ["caddy", "run", "--config", "/etc/caddy/Caddyfile", "--adapter", "caddyfile"]
+    return OciImage((*shell().layers, program, files), {"Cmd": command, "Env": [_PATH, "XDG_DATA_HOME=/data"]})
 
 
 @cache

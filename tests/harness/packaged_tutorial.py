@@ -59,8 +59,8 @@ def check_service_commands(tutorial: Tutorial) -> None:
     tutorial.run(member, "apt install /srv/lxd-node-next.deb; lxd-node waitready")
     assert tutorial.run(member, where) == before
     tutorial.check_result()
-    tutorial.run(member, "lxc exec web -- touch /root/last-write; systemctl stop lxd-node.socket lxd-node")
-    within(60, "the container has moved", lambda: tutorial.run("gamma", "lxc exec web -- ls /root/last-write"))
+    tutorial.run(member, "lxc exec web -- touch /last-write; systemctl stop lxd-node.socket lxd-node")
+    within(60, "the container has moved", lambda: tutorial.run("gamma", "lxc exec web -- ls /last-write"))
     tutorial.check_service()
 
 

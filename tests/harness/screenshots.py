@@ -22,6 +22,7 @@ from tests.harness.tutorial import NETWORK, SERVERS, Tutorial
 _INSTANCES = {"web": ("m1", "Public website"), "db": ("m2", "Orders database"), "cache": ("m3", "Session cache")}
 _PROTECTED = ("web", "db")
 _MORE_INSTANCES = """
+    lxc remote add distros https://images.lxd.canonical.com --protocol simplestreams
     lxc launch distros:debian/12 shop-db --target alpha -c stack.name=shop
     lxc launch distros:debian/12 shop-web -c stack.name=shop
     lxd-node protect shop-web --address 192.0.2.101

@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 from tests.harness import oci_images
 from tests.harness.daemons import scaled_timeout, within
-from tests.harness.debian import debian, debian_root_with_nginx_mirror
+from tests.harness.debian import debian, debian_root
 from tests.harness.fakes import https_server
 from tests.harness.fakes.simplestreams import item
 from tests.harness.namespaces import Host
@@ -26,7 +26,7 @@ SERVERS = ("alpha", "beta", "gamma")
 NETWORK = "192.0.2"
 _ADDRESS = f"{NETWORK}.100"
 _WORKSTATION = "your workstation"
-_PAGE = Path(__file__).parents[2] / "doc/tutorial.md"
+_MANUAL = Path(__file__).parents[2] / "doc"
 _README = Path(__file__).parents[2] / "README.md"
 SMALL_POOLS = {
     "init --recommended": "init --recommended --storage-create-loop=3",
@@ -83,9 +83,17 @@ class Tutorial:
 
     def follow(self, first: str, end: str = "Next steps") -> None:
         """Carry out the steps from the heading `first` up to the heading `end`, and check the output that is shown."""
-        page = _PAGE.read_text()
-        assert page.count("```sh") == page.count("```sh\n# On "), "each block must say where it runs"
-        for step in _STEP.finditer(page, page.index(f"\n## {first}\n"), page.index(f"\n## {end}\n")):
+        page = (_MANUAL / "tutorial.md").read_text()
+        self._carry_out(page[page.index(f"\n## {first}\n") : page.index(f"\n## {end}\n")])
+
+    def follow_recipes(self, replacements: Mapping[str, str]) -> None:
+        """Carry out doc/recipes.md, which continues the tutorial, with further texts to replace in its commands."""
+        self._replacements |= replacements
+        self._carry_out((_MANUAL / "recipes.md").read_text())
+
+    def _carry_out(self, text: str) -> None:
+        assert text.count("```sh") == text.count("```sh\n# On "), "each block must say where it runs"
+        for step in _STEP.finditer(text):
             print(time.strftime("%T"), step[0], flush=True)
             if step["power"] == "off":
                 self._give_address_to(step["server"])
@@ -185,18 +193,23 @@ def image_server(host: Host, directory: Path) -> Iterator[dict[str, str]]:
     """Serve the pages' images with the certificate `directory`/web.crt. Yields the replacements for their sources."""
     with https_server.serve(host, directory) as site:
         _publish_debian(site)
-        _publish_nginx(site)
+        _publish_application(site, "nginx", oci_images.nginx())
+        _publish_application(site, "caddy", oci_images.caddy())
         registry = site.url.removeprefix("https://")
-        yield {"https://images.lxd.canonical.com": site.url, "launch nginx": f"launch {registry}/nginx"}
+        yield {
+            "https://images.lxd.canonical.com": site.url,
+            "launch nginx": f"launch {registry}/nginx",
+            "launch caddy": f"launch {registry}/caddy",
+            "/usr/share/nginx/html": "/www",
+        }
 
 
-def _publish_nginx(site: https_server.HttpsSite) -> None:
-    """Offer the nginx test image as an OCI registry does."""
-    image = oci_images.nginx()
+def _publish_application(site: https_server.HttpsSite, name: str, image: oci_images.OciImage) -> None:
+    """Offer a test image as an OCI registry does."""
 
     def blob(kind: str, data: bytes) -> dict[str, object]:
         digest = oci_images.digest_of(data)
-        site.files[f"/v2/nginx/blobs/{digest}"] = data
+        site.files[f"/v2/{name}/blobs/{digest}"] = data
         return {"mediaType": f"application/vnd.oci.image.{kind}", "digest": digest, "size": len(data)}
 
     kind = "application/vnd.oci.image.manifest.v1+json"
@@ -205,8 +218,8 @@ def _publish_nginx(site: https_server.HttpsSite) -> None:
     manifest = json.dumps({"schemaVersion": 2, "mediaType": kind, "config": config, "layers": layers}).encode()
     site.files["/v2/"] = b"{}"
     for reference in ("latest", oci_images.digest_of(manifest)):
-        site.files[f"/v2/nginx/manifests/{reference}"] = manifest
-        site.headers[f"/v2/nginx/manifests/{reference}"] = {"Content-Type": kind}
+        site.files[f"/v2/{name}/manifests/{reference}"] = manifest
+        site.headers[f"/v2/{name}/manifests/{reference}"] = {"Content-Type": kind}
 
 
 def _publish_debian(site: https_server.HttpsSite) -> None:
@@ -216,7 +229,7 @@ def _publish_debian(site: https_server.HttpsSite) -> None:
         entry = next(entry for entry in source if entry.name == "metadata.yaml")
         target.addfile(entry, source.extractfile(entry))
     metadata = packed.getvalue()
-    rootfs = debian_root_with_nginx_mirror().read_bytes()
+    rootfs = debian_root().read_bytes()
     site.files |= {"/lxd.tar.xz": metadata, "/root.tar.xz": rootfs}
     fingerprint = hashlib.sha256(metadata)
     fingerprint.update(rootfs)

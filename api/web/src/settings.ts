@@ -13,10 +13,10 @@ const GROUPS: [title: string, keys: RegExp, manual: string][] = [
   ["Addresses and proxies", /^network\.|^core\.(https_|proxy_)/, "networking"],
   ["Logins and trust", /^core\.(trust_|ui_|remote_token)|^auth\./, "authentication"],
   ["Single sign-on", /^oidc\./, "single-sign-on"],
-  ["Certificate from ACME", /^acme\./, "acme"],
+  ["Certificate from ACME", /^acme\./, "authentication#a-certificate-that-browsers-trust"],
   ["Monitoring", /^core\.(metrics|debug)_/, "monitoring"],
   ["Candid", /^candid\.|^core\.macaroon\./, "authentication"],
-  ["MAAS", /^maas\./, "maas"],
+  ["MAAS", /^maas\./, "networking#maas"],
   ["Other", /^/, "reference/configuration#server"],
 ];
 

@@ -30,6 +30,22 @@ def test_service_keeps_its_address_in_a_move(tutorial: Tutorial) -> None:
     tutorial.check_service()
 
 
+def test_recipes_continue_the_tutorial(tutorial: Tutorial, tmp_path: Path) -> None:
+    """Caddy signs its own certificate, as Let's Encrypt is out of reach. A local directory stands for the NAS."""
+    tutorial.follow("Create the cluster", "Move it")
+    (tmp_path / "nas").mkdir()
+    (tmp_path / "nas/film").touch()
+    tutorial.follow_recipes(
+        {
+            "    reverse_proxy": "    tls internal\n    reverse_proxy",
+            "https://www.example.com": f"-k --resolve www.example.com:443:{NETWORK}.101 https://www.example.com",
+            "/srv/reports": str(tmp_path / "reports"),
+            "/mnt/nas": str(tmp_path / "nas"),
+        }
+    )
+    assert tutorial.run("beta", "lxd-node exec files -- ls /nas") == "film\n"
+
+
 def test_service_survives_a_dead_server_and_is_restored(tutorial: Tutorial) -> None:
     tutorial.follow("Create the cluster")
     tutorial.check_result()
