@@ -113,7 +113,9 @@ def describe_all() -> dict[str, Any]:
     entities = {
         kind: {
             "project_specific": kind == INSTANCE,
-            "entitlements": [{"name": name, "description": one.description} for name, one in definitions.items()],
+            "entitlements": [
+                {"name": name, "description": definition.description} for name, definition in definitions.items()
+            ],
         }
         for kind, definitions in ENTITLEMENTS.items()
     }

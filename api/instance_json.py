@@ -79,7 +79,7 @@ class InstanceJsonCache:
         cache[id] = (key, text)
         existing = view.raw_records(INSTANCES.name, "")
         if len(cache) > 2 * len(existing):  # Amortized O(1), because at least half of the entries go.
-            for deleted in [one for one in cache if one not in existing]:
+            for deleted in [cached for cached in cache if cached not in existing]:
                 del cache[deleted]
         return text
 

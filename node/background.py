@@ -39,7 +39,9 @@ def background_tasks(parts: Services, raft: RaftNode, host_may_change: trio.Even
     storage = parts.storage
     networks = parts.networks
     instances = parts.instances
-    reconcilers = [one for owner in (storage, networks, parts.images, instances) for one in owner.reconcilers()]
+    reconcilers = [
+        reconciler for owner in (storage, networks, parts.images, instances) for reconciler in owner.reconcilers()
+    ]
     listeners = tls_endpoints.TASK
     on_host = partial(Task, after=host_may_change)
     when_ready = partial(Task, after=node.ready)

@@ -91,12 +91,19 @@ async def delete_group(request: ApiRequest) -> Response:
 
 
 def _resolve(view: View, body: access.GroupPut) -> list[GroupPermission]:
-    return [entities.resolve(view, one.entity_type, one.url, one.entitlement) for one in body.permissions]
+    return [
+        entities.resolve(view, permission.entity_type, permission.url, permission.entitlement)
+        for permission in body.permissions
+    ]
 
 
 def render_permissions(view: View, permissions: Iterable[GroupPermission]) -> list[access.Permission]:
     """Return stored permissions as API objects, sorted by URL and without duplicates."""
-    found = {(entity, one.entitlement) for one in permissions if (entity := entities.entity_of(view, one)) is not None}
+    found = {
+        (entity, permission.entitlement)
+        for permission in permissions
+        if (entity := entities.entity_of(view, permission)) is not None
+    }
     return [access.Permission(entity.type, entity.url, entitlement) for entity, entitlement in sorted(found)]
 
 
@@ -111,8 +118,10 @@ def _render_groups(view: View, grants: Grants, records: Iterable[tuple[str, Grou
         for id in mapping.groups:
             mappings[id].append(name)
     return [
-        access.Group(one.description, render_permissions(view, one.permissions), one.name, identities[id], mappings[id])
-        for id, one in records
+        access.Group(
+            group.description, render_permissions(view, group.permissions), group.name, identities[id], mappings[id]
+        )
+        for id, group in records
     ]
 
 

@@ -54,7 +54,7 @@ async def list_identities(request: ApiRequest) -> Response:
     else:
         own = directory.entry_of(view, request.caller.identity)
         entries = iter([own] if own and method in ("", own.method) else [])
-    return sync_list(_render(view, one) if request.recursion else _url(one.method, one.id) for one in entries)
+    return sync_list(_render(view, entry) if request.recursion else _url(entry.method, entry.id) for entry in entries)
 
 
 @_route("GET", f"{_ALL}/current", permission=Permission.CLIENT, response=access.IdentityInfo)
@@ -233,7 +233,9 @@ def _render_current(view: View, caller: Caller) -> access.IdentityInfo:
     return access.IdentityInfo(
         **msgspec.structs.asdict(_render(view, entry)),
         effective_groups=sorted(group.name for group in effective),
-        effective_permissions=render_permissions(view, (one for group in effective for one in group.permissions)),
+        effective_permissions=render_permissions(
+            view, (permission for group in effective for permission in group.permissions)
+        ),
         fine_grained=entry.method != TLS or entry.type == directory.FINE_GRAINED,
         access=resolved,
         needs_second_factor=credentials is not None and accounts.needs_second_factor(view, entry.record),

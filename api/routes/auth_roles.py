@@ -37,12 +37,14 @@ async def list_grants(request: ApiRequest) -> Response:
     """List the common roles of those identities and provider's groups that the caller may view."""
     view = await request.view()
     grants = await compute(
-        lambda: sorted(common_roles.list_grants(view), key=lambda one: (one.holder.name, one.entity))
+        lambda: sorted(common_roles.list_grants(view), key=lambda grant: (grant.holder.name, grant.entity))
     )
     return sync_list(
-        _render(one)
-        for one in grants
-        if request.caller.grants.allows(Entitlement.VIEW_IDENTITIES if one.holder.entry else Entitlement.VIEW_MAPPINGS)
+        _render(grant)
+        for grant in grants
+        if request.caller.grants.allows(
+            Entitlement.VIEW_IDENTITIES if grant.holder.entry else Entitlement.VIEW_MAPPINGS
+        )
     )
 
 

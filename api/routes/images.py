@@ -74,7 +74,9 @@ async def list_images(request: ApiRequest) -> Response:
         return sync_list(_url_in(owner, fingerprint) for owner, _user, fingerprint, _record in records)
     images = (_render(view, *item) for item in records)
     rendered = await apply_filter(request.query.get("filter", ""), ((image, image) for image in images))
-    return sync_list(rendered if request.recursion else [_url_in(one.project, one.fingerprint) for one in rendered])
+    return sync_list(
+        rendered if request.recursion else [_url_in(image.project, image.fingerprint) for image in rendered]
+    )
 
 
 def _token(request: ApiRequest) -> Operation | None:

@@ -90,8 +90,10 @@ async def _render(request: ApiRequest, view: View, id: str, snapshots: list[Reco
             path = f"/internal/containers/{id}/snapshot-sizes?name={quote(only, safe='')}"
             sizes = (await request.node.peers.query(member, path)).metadata()
     return (
-        render_snapshot(view, id, one, request.caller.grants, size=sizes.get(one.name, -1), legacy=request.is_legacy)
-        for one in snapshots
+        render_snapshot(
+            view, id, snapshot, request.caller.grants, size=sizes.get(snapshot.name, -1), legacy=request.is_legacy
+        )
+        for snapshot in snapshots
     )
 
 

@@ -143,7 +143,9 @@ async def change_all_states(request: ApiRequest) -> Response:
             project=request.project,
             kind="task",
             description=action.description,
-            resources={"containers": [instance_db.url(one.project, one.name) for one in selected.values()]},
+            resources={
+                "containers": [instance_db.url(instance.project, instance.name) for instance in selected.values()]
+            },
             run=run,
             delays_shutdown=False,
             requestor=request.caller.author,

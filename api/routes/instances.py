@@ -144,13 +144,18 @@ async def _render_full(request: ApiRequest, view: View, ids: list[str]) -> Itera
 
 
 def _backups(request: ApiRequest, view: View, id: str, name: str) -> list[Any]:
-    return [render_backup(name, one, legacy=request.is_legacy) for _, one in backup_db.instances.list_backups(view, id)]
+    return [
+        render_backup(name, backup, legacy=request.is_legacy)
+        for _, backup in backup_db.instances.list_backups(view, id)
+    ]
 
 
 def _with_snapshots(request: ApiRequest, view: View, id: str, text: bytes) -> WithList:
     """Add the snapshots to an instance's JSON. Each repeats the profiles, so they are rendered as they are sent."""
     records = snapshot_db.list_snapshots(view, id)
-    rendered = (render_snapshot(view, id, one, request.caller.grants, legacy=request.is_legacy) for _, one in records)
+    rendered = (
+        render_snapshot(view, id, snapshot, request.caller.grants, legacy=request.is_legacy) for _, snapshot in records
+    )
     return WithList(text, "snapshots", rendered)
 
 
@@ -520,9 +525,9 @@ def _authorize_move(request: ApiRequest, body: InstancePost) -> None:
 
 def _rest_of_group(request: ApiRequest, instance: Expanded) -> list[Expanded]:
     """Return the other instances of an instance's group, or raise Forbidden unless the client may move each."""
-    others = [one for one in groups.of(request.node.store.view(), instance) if one.id != instance.id]
-    for one in others:
-        request.require(Entitlement.EDIT, instance=one.name)
+    others = [other for other in groups.of(request.node.store.view(), instance) if other.id != instance.id]
+    for companion in others:
+        request.require(Entitlement.EDIT, instance=companion.name)
     return others
 
 
@@ -676,7 +681,7 @@ def _plan_member_move(
     obstacles = move_volumes.obstacles(view, group)
     excluded = forbidden | obstacles
     workload = move_volumes.workload(view, instance, is_live=live)
-    companions = [move_volumes.workload(view, one, is_live=False) for one in others]
+    companions = [move_volumes.workload(view, other, is_live=False) for other in others]
     try:
         target = placement.resolve_target(
             view, request.node, workload, request.query["target"], {request.node.member, *excluded}, companions
@@ -687,9 +692,9 @@ def _plan_member_move(
         raise Invalid(f"Instance {instance.name} is on member {request.query['target']} already")
     if target not in request.node.members.reachable():
         raise Invalid(with_remedy("Target node is offline", "Start that cluster member, or choose another target"))
-    is_running = any(one.status.state != STOPPED for one in group)
+    is_running = any(grouped.status.state != STOPPED for grouped in group)
     # An instance that waits for its start on this member must be started on the target instead.
-    is_waiting = not is_running and any(own.boot.runs_or_will_run(one.id) for one in group)
+    is_waiting = not is_running and any(own.boot.runs_or_will_run(grouped.id) for grouped in group)
     if target in obstacles:
         raise Invalid(obstacles[target])
     if target in forbidden:
@@ -702,11 +707,11 @@ def _plan_member_move(
     if is_running and live and (reason := live_obstacle(instance)):
         raise Invalid(f"{reason}. To restart it on the target instead, use --stateless")
     _check_new_name(view, instance, instance.project, name)
-    for one in group:
-        if backups := ", ".join(backup_db.names_preventing_move(view, one.id)):
-            which = f'Instance "{one.name}"' if others else "Instance"
+    for moving in group:
+        if backups := ", ".join(backup_db.names_preventing_move(view, moving.id)):
+            which = f'Instance "{moving.name}"' if others else "Instance"
             raise Invalid(f"{which} has backups, which a move would delete: download and delete them first ({backups})")
-    ids = [one.id for one in others]
+    ids = [other.id for other in others]
     namesakes = move_volumes.namesake_ids(view, group, target)
     notice = move_volumes.announce_namesakes(view, group, target)
     cluster_group = placement.with_target({}, request.query["target"]).get(CLUSTER_GROUP, "")
@@ -723,10 +728,10 @@ def _plan_member_move(
         else:
             send = partial(own.move_source.send, instance.id, target, name, operation.id, requestor)
             await send(live_migration=is_running, others=ids, namesakes=namesakes)
-        if changed := [one.id for one in group if one.config.get(CLUSTER_GROUP, "") != cluster_group]:
+        if changed := [grouped.id for grouped in group if grouped.config.get(CLUSTER_GROUP, "") != cluster_group]:
             record = partial(cluster_groups.record, ids=changed, group=cluster_group)
             await request.node.store.transact(record, requestor=requestor, request=f"move instance {name}")
-        moved = sorted([name, *(one.name for one in others)])
+        moved = sorted([name, *(other.name for other in others)])
         operation.update(metadata={"instances": moved, "location": name_of(view, target), "notice": notice})
 
     return move

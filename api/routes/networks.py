@@ -76,7 +76,11 @@ async def _list_of(request: ApiRequest, view: View, owner: str, users: list[str]
 
     managed = {record.name: record for _id, record in view.in_project(NETWORKS, owner) if is_visible(record.name)}
     host_interfaces = await request.services.networks.interfaces.read() if owner == DEFAULT_PROJECT else []
-    others = {one.name: one for one in host_interfaces if one.name not in managed and is_visible(one.name)}
+    others = {
+        interface.name: interface
+        for interface in host_interfaces
+        if interface.name not in managed and is_visible(interface.name)
+    }
     if not request.recursion:
         urls = [_url(name) for name in [*sorted(managed), *others]]
         return [with_project(url, owner) for url in urls] if request.all_projects else urls

@@ -34,7 +34,9 @@ _route = partial(blueprint.api_route, permission=Permission.ADMIN)
 async def list_notification_channels(request: ApiRequest) -> Response:
     """List the notification channels sorted by name, as URLs or, with `recursion`, as objects."""
     found = sorted((await request.view()).all(CHANNELS), key=lambda pair: pair[1].name)
-    return sync([_render(request, id, one) if request.recursion else channels.url(one.name) for id, one in found])
+    return sync(
+        [_render(request, id, channel) if request.recursion else channels.url(channel.name) for id, channel in found]
+    )
 
 
 @_route("POST", _ALL, body=NotificationChannelsPost)

@@ -68,11 +68,13 @@ async def show_status(request: ApiRequest) -> Response:
     view = await request.view()
     scan = request.services.offsite.coverages.scan(view, _own_projects(request))
     subjects = [
-        _render_coverage(view, one, request.caller.grants, is_admin=request.caller.is_admin)
-        async for one in scan
-        if _includes(request, one.subject.project, one.subject.kind)
+        _render_coverage(view, coverage, request.caller.grants, is_admin=request.caller.is_admin)
+        async for coverage in scan
+        if _includes(request, coverage.subject.project, coverage.subject.kind)
     ]
-    subjects.sort(key=lambda one: (one.project, one.kind, one.stack or one.name, one.name, one.target))
+    subjects.sort(
+        key=lambda subject: (subject.project, subject.kind, subject.stack or subject.name, subject.name, subject.target)
+    )
     return sync(BackupStatus(is_paused(view), subjects))
 
 
@@ -89,13 +91,15 @@ async def list_backups(request: ApiRequest) -> Response:
         if _includes(request, catalog.project_of(view, series), series.kind):
             for backup in catalog.backups_of(view, series):
                 volumes = (
-                    prefix + catalog.volume_name(view, one) for one in backup.volumes for prefix in ("", f"{one.pool}/")
+                    prefix + catalog.volume_name(view, volume)
+                    for volume in backup.volumes
+                    for prefix in ("", f"{volume.pool}/")
                 )
                 if name in ("", backup.stack, catalog.name_of(view, series)) or name in volumes:
                     found.append(Found(series, backup))
-    found.sort(key=lambda one: one.order, reverse=True)
+    found.sort(key=lambda backup: backup.order, reverse=True)
     return sync_list(
-        _render(request, view, one) if request.recursion else catalog.backup_url(view, one) for one in found
+        _render(request, view, backup) if request.recursion else catalog.backup_url(view, backup) for backup in found
     )
 
 
@@ -331,16 +335,23 @@ def _authorize_restore(request: ApiRequest, found: Found, project: str, body: Of
 
 def _may(request: ApiRequest, entitlement: Entitlement, project: str) -> bool:
     """Return whether a client has an entitlement for the volumes that a project uses."""
-    return all(request.may(entitlement, one) for one in (project, request.project_for(VOLUMES_FEATURE, project)))
+    return all(
+        request.may(entitlement, project_name)
+        for project_name in (project, request.project_for(VOLUMES_FEATURE, project))
+    )
 
 
 def _options(request: ApiRequest, view: View, found: Found, project: str, body: OffsiteRestorePost) -> RestoreOptions:
     """Return the options of a restore, in which an object that was renamed since the backup has its present name."""
     volumes = found.backup.volumes
     names = {volume.id: catalog.volume_name(view, volume) for volume in volumes}
-    chosen = [one.id for one in volumes if body.volume in (one.id, names[one.id], f"{one.pool}/{names[one.id]}")]
+    chosen = [
+        volume.id
+        for volume in volumes
+        if body.volume in (volume.id, names[volume.id], f"{volume.pool}/{names[volume.id]}")
+    ]
     if body.volume and len(chosen) != 1:
-        known = ", ".join(f"{one.pool}/{names[one.id]}" for one in volumes) or "none"
+        known = ", ".join(f"{volume.pool}/{names[volume.id]}" for volume in volumes) or "none"
         raise NotFound(f'Backup {found.backup.id} does not have exactly one volume "{body.volume}". It has: {known}')
     is_instance = found.series.kind == "instance" and not body.volume
     present = catalog.name_of(view, found.series)
@@ -349,7 +360,9 @@ def _options(request: ApiRequest, view: View, found: Found, project: str, body: 
     named = [*body.overwrite_volumes]
     if body.name and not is_instance:
         names = dict.fromkeys(names, body.name)
-        named += [f"{body.pool or one.pool}/{body.name}" for one in volumes if not body.volume or one.id in chosen]
+        named += [
+            f"{body.pool or volume.pool}/{body.name}" for volume in volumes if not body.volume or volume.id in chosen
+        ]
     else:
         names = {id: prefix + name for id, name in names.items()}
     others = catalog.others_in(view, found) if is_instance and not body.keep_volumes else {}

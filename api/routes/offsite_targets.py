@@ -38,7 +38,9 @@ async def list_targets(request: ApiRequest) -> Response:
     """List the backup targets sorted by name, as URLs or, with `recursion`, as objects."""
     view = await request.view()
     found = sorted(view.all(TARGETS), key=lambda item: item[1].name)
-    return sync([_render(view, id, one) if request.recursion else targets.target_url(one.name) for id, one in found])
+    return sync(
+        [_render(view, id, target) if request.recursion else targets.target_url(target.name) for id, target in found]
+    )
 
 
 @blueprint.api_route("POST", _ALL, permission=_ADMIN, body=BackupTargetsPost)

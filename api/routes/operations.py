@@ -54,14 +54,17 @@ async def list_operations(request: ApiRequest) -> Response:
     `all-projects` extends the list to every project, and `history` to the long and failed operations of the last week.
     A cluster member gets this member's operations in all projects, each with `project` and `author` fields.
     """
-    rendered = [one.render() | {"project": one.project, "author": one.author} for one in request.node.operations.all()]
+    rendered = [
+        operation.render() | {"project": operation.project, "author": operation.author}
+        for operation in request.node.operations.all()
+    ]
     query = ""
     if is_true(request.query.get("history")):
         query = "&history=true&" + ("all-projects=true" if request.all_projects else f"project={request.project}")
         rendered += [
-            one.operation | {"project": one.project, "author": one.author}
-            async for one in Sliced(await request.node.operations.history())
-            if request.all_projects or one.project == request.project
+            entry.operation | {"project": entry.project, "author": entry.author}
+            async for entry in Sliced(await request.node.operations.history())
+            if request.all_projects or entry.project == request.project
         ]
     if request.caller.member is None:
         rendered += await request.services.event_forwarder.operations(query)

@@ -35,7 +35,10 @@ async def list_placement_groups(request: ApiRequest) -> Response:
     view = await request.view()
     groups = Sliced(view.in_project(PLACEMENT_GROUPS, request.project))
     return sync(
-        [_render(request, view, one) if request.recursion else _url(request, one.name) async for _id, one in groups]
+        [
+            _render(request, view, group) if request.recursion else _url(request, group.name)
+            async for _id, group in groups
+        ]
     )
 
 

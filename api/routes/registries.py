@@ -23,7 +23,8 @@ async def list_registries(request: ApiRequest) -> Response:
     """List a project's logins to OCI registries, as URLs or, with `recursion`, as objects."""
     logins = (await request.view()).in_project(records.REGISTRIES, request.project)
     return sync_list(
-        _render(one) if request.recursion else url("registries", one.name, project=one.project) for _id, one in logins
+        _render(login) if request.recursion else url("registries", login.name, project=login.project)
+        for _id, login in logins
     )
 
 

@@ -174,7 +174,11 @@ async def show_free_devices(request: ApiRequest) -> Response:
         return forward(request, target)
     disks = await free_devices.disks(request.node.directory)
     interfaces = await trio.to_thread.run_sync(free_devices.host_interfaces)
-    return sync(FreeDevices(disks, [one for one in interfaces if not find_network(view, one.name, DEFAULT_PROJECT)]))
+    return sync(
+        FreeDevices(
+            disks, [interface for interface in interfaces if not find_network(view, interface.name, DEFAULT_PROJECT)]
+        )
+    )
 
 
 async def _change(request: ApiRequest, replace: bool) -> Response:

@@ -196,7 +196,9 @@ async def _choose_member(request: ApiRequest, view: View, source: VolumeSource |
     if not restrictions.outside_groups(view, project, request.node.member):
         return request.node.member
     candidates = holders or request.node.members.reachable()
-    return min((one for one in candidates if placement.accepts(view, project, one)), default=request.node.member)
+    return min(
+        (member for member in candidates if placement.accepts(view, project, member)), default=request.node.member
+    )
 
 
 async def _import(request: ApiRequest) -> Response:

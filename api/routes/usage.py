@@ -33,7 +33,9 @@ async def list_states(request: ApiRequest) -> Response:
     project = request.project
     grants = request.caller.grants
     is_visible = grants.instance_filter(Entitlement.VIEW)
-    visible = {id: one async for id, one in Sliced(view.in_project(INSTANCES, project)) if is_visible(project, id)}
+    visible = {
+        id: instance async for id, instance in Sliced(view.in_project(INSTANCES, project)) if is_visible(project, id)
+    }
     by_member = await states.states_by_member(request.node, request.services.instances.runner, view, visible, project)
     return sync_list(
         {"name": instance.name, "state": config_secrets.visible_state(state, grants, project, id)}

@@ -35,8 +35,8 @@ async def list_warnings(request: ApiRequest) -> Response:
     """Run the diagnostic checks on all reachable members and list their warnings. Supports `recursion` and `filter`."""
     service = request.services.warnings
     warnings = await (service.list_all() if request.caller.member is None else service.list_local())
-    warnings = await apply_filter(request.query.get("filter", ""), ((one, one) for one in warnings))
-    return sync(warnings if request.recursion else [f"/1.0/warnings/{one['uuid']}" for one in warnings])
+    warnings = await apply_filter(request.query.get("filter", ""), ((warning, warning) for warning in warnings))
+    return sync(warnings if request.recursion else [f"/1.0/warnings/{warning['uuid']}" for warning in warnings])
 
 
 @blueprint.api_route("GET", "/1.0/warnings/<uuid>", permission=Permission.VIEW_WARNINGS, extension="warnings")

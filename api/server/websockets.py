@@ -76,7 +76,7 @@ class MessageSplitter:
 def _join_bulk_data(events: list[Event]) -> Iterator[Event]:
     """Join consecutive large parts of a byte stream, because each message takes several steps of the event loop."""
     for is_bulk, group in groupby(
-        events, lambda one: isinstance(one, BytesMessage) and len(one.data) >= _MIN_JOINED_SIZE
+        events, lambda event: isinstance(event, BytesMessage) and len(event.data) >= _MIN_JOINED_SIZE
     ):
         if is_bulk:
             parts = cast(list[BytesMessage], list(group))

@@ -95,7 +95,9 @@ def host_interfaces() -> list[FreeInterface]:
         if not listed.master and listed.kind == "broadcast":
             with suppress(DriverError):  # It has just been removed.
                 addresses = [
-                    one.address for one in interfaces.get_interface(listed.name).addresses if one.scope == "global"
+                    assigned.address
+                    for assigned in interfaces.get_interface(listed.name).addresses
+                    if assigned.scope == "global"
                 ]
                 # Of the virtual ones, the host's own have an address, unlike those of instances and tunnels.
                 if listed.type in _INTERFACE_TYPES or addresses:

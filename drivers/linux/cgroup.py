@@ -139,12 +139,12 @@ class ContainerCgroups:
         """
         wanted = [(controller, file) for controller, files in _PINNED_FILES.items() for file in files]
         self._pending.update(wanted)
-        for one in wanted:
-            if (path := self.path(*one)) is not None:
+        for cgroup_file in wanted:
+            if (path := self.path(*cgroup_file)) is not None:
                 # Each cgroup version has only some of these, and all disappear with the container.
                 with suppress(OSError):
-                    self._pinned[one] = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-            self._pending.remove(one)
+                    self._pinned[cgroup_file] = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            self._pending.remove(cgroup_file)
 
     @property
     def is_pinning(self) -> bool:

@@ -204,7 +204,7 @@ def nic_chains(network: str, nics: Sequence[NicRules]) -> dict[str, list[str]]:
         for hook, allowed in ((local_hook, always), ("forward", ("icmpv6 type { 135, 136 }",))):
             matches = (f'{interface} != "{network}"', "ct state established,related", *allowed)
             result[f"nics_{direction}_{hook} hook {hook} priority filter"] = [
-                *(f"{one} accept" for one in matches),
+                *(f"{match} accept" for match in matches),
                 *jumps,
             ]
     return result

@@ -241,7 +241,7 @@ def resolver_options(config: Mapping[str, str], version: int) -> Iterator[str]:
 def _nameservers(config: Mapping[str, str], version: int) -> Iterator[str]:
     """Yield the option for `dns.nameservers`. If it has no server of this IP version, none is announced."""
     if servers := [
-        ipaddress.ip_address(one.partition("%")[0]) for one in split_list(config.get("dns.nameservers", ""))
+        ipaddress.ip_address(server.partition("%")[0]) for server in split_list(config.get("dns.nameservers", ""))
     ]:
         values = [str(server) if version == 4 else f"[{server}]" for server in servers if server.version == version]
         yield ",".join([f"--dhcp-option={'option' if version == 4 else 'option6'}:dns-server", *values])

@@ -150,7 +150,7 @@ def destination_rules(forwards: Iterable[Forward]) -> Iterator[str]:
         where = f"{family} daddr {forward.listen_address}"
         for port in forward.ports:
             listening, targets = parse_port_ranges(port.listen_port), parse_port_ranges(port.target_port)
-            match = f"{where} {port.protocol} dport {{ {', '.join(f'{one[0]}-{one[-1]}' for one in listening)} }}"
+            match = f"{where} {port.protocol} dport {{ {', '.join(f'{ports[0]}-{ports[-1]}' for ports in listening)} }}"
             if not port.target_address:
                 yield f"{match} return"  # The default target is another instance, and must not get these connections.
                 continue

@@ -65,7 +65,11 @@ def _write_layout(layers: Path, hashes: Sequence[str], layout: Path) -> None:
         descriptors = [describe("layer.v1.tar", layers / name) for name in hashes]
     except FileNotFoundError:
         raise DriverError("a layer is truncated or damaged: its digest is not that in the configuration") from None
-    config = add("config", os="linux", rootfs={"type": "layers", "diff_ids": [one["digest"] for one in descriptors]})
+    config = add(
+        "config",
+        os="linux",
+        rootfs={"type": "layers", "diff_ids": [descriptor["digest"] for descriptor in descriptors]},
+    )
     manifest = add("manifest", schemaVersion=2, config=config, layers=descriptors)
     manifest["annotations"] = {"org.opencontainers.image.ref.name": "image"}
     (layout / "index.json").write_bytes(msgspec.json.encode({"schemaVersion": 2, "manifests": [manifest]}))

@@ -74,9 +74,11 @@ def decode(data: bytes, kind: type[T]) -> T:
 def best_platform(*platforms: Platform) -> Platform:
     """Return the platform that suits this host best, or raise DriverError if it can run none."""
     for architecture in host_architectures():
-        if matches := [one for one in platforms if one.linux_architecture == architecture]:
-            return min(matches, key=lambda one: one.variant not in _BASE_VARIANTS)
-    offered = ", ".join(sorted({f"{one.os}/{one.architecture}" for one in platforms} - {"unknown/unknown"}))
+        if matches := [platform for platform in platforms if platform.linux_architecture == architecture]:
+            return min(matches, key=lambda platform: platform.variant not in _BASE_VARIANTS)
+    offered = ", ".join(
+        sorted({f"{platform.os}/{platform.architecture}" for platform in platforms} - {"unknown/unknown"})
+    )
     raise DriverError(
         f"it is not available for this server's architecture, {host_architectures()[0]}: it has {offered}"
     )

@@ -90,7 +90,7 @@ class Skopeo:
         """Return the digest of an image's manifest for this host, and the bytes of its compressed layers."""
         digest, manifest = await self._manifest(reference)
         if manifest.manifests:
-            platforms = [one.platform for one in manifest.manifests]
+            platforms = [listed.platform for listed in manifest.manifests]
             chosen = manifest.manifests[platforms.index(best_platform(*platforms))]
             digest, manifest = await self._manifest(reference.at(chosen.digest))
         if not manifest.layers:

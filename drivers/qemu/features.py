@@ -72,7 +72,9 @@ def best_cpu(own: Collection[str], others: Iterable[Collection[str]] = ()) -> st
     """
     common = set(own).intersection(*(other for other in others if ("kvm" in other) == ("kvm" in own)))
     versions = (re.fullmatch(r"(.+)-v(\d+)", name) for name in common)
-    ranked = [(-_MODELS.index(one[1]), int(one[2]), one[0]) for one in versions if one and one[1] in _MODELS]
+    ranked = [
+        (-_MODELS.index(match[1]), int(match[2]), match[0]) for match in versions if match and match[1] in _MODELS
+    ]
     model = max(ranked)[2] if ranked else _BASIC_MODEL
     flags = [flag for flag in _FLAGS if flag in common]
     if "+xsave" in flags and model.startswith(_BEFORE_XSAVE):

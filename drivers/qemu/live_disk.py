@@ -65,8 +65,10 @@ class QemuDisk:
     async def _bitmaps(self) -> dict[str, int]:
         """Return the granularity in bytes of each bitmap that is recording, by name."""
         nodes = await self.machine.monitor.execute("query-named-block-nodes", {"flat": True})
-        bitmaps = [one for node in nodes if node["node-name"] == self.node for one in node.get("dirty-bitmaps", ())]
-        return {one["name"]: one["granularity"] for one in bitmaps if one["recording"] and "name" in one}
+        bitmaps = [
+            bitmap for node in nodes if node["node-name"] == self.node for bitmap in node.get("dirty-bitmaps", ())
+        ]
+        return {bitmap["name"]: bitmap["granularity"] for bitmap in bitmaps if bitmap["recording"] and "name" in bitmap}
 
     async def _read(self, name: str, granularity: int) -> list[range]:
         """Read a bitmap. QEMU shows one only over NBD, and only if it is not recording, so this exports a copy."""
@@ -86,7 +88,7 @@ class QemuDisk:
             with trio.CancelScope(shield=True):
                 await _end_export(monitor, self.node)
         extents = msgspec.json.decode(output, type=list[_Extent])
-        return [range(one.start, one.start + one.length) for one in extents if not one.data]
+        return [range(extent.start, extent.start + extent.length) for extent in extents if not extent.data]
 
     async def reset(self) -> None:
         """Remove what a previous daemon process has left of reading the changes. Raises DriverError."""

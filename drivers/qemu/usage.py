@@ -28,11 +28,11 @@ def read_stats(qemu: Process, nics: Mapping[str, Nic], total_memory: int) -> Sta
     free = max(total_memory - memory, 0)
     figures = {"MemTotal": total_memory, "MemFree": free, "MemAvailable": free, "RSS": memory}
     interfaces = {
-        one.name: InterfaceCounters(
-            *(one.bytes_received, one.packets_received, one.errors_received, one.packets_dropped_inbound),
-            *(one.bytes_sent, one.packets_sent, one.errors_sent, one.packets_dropped_outbound),
+        nic.name: InterfaceCounters(
+            *(nic.bytes_received, nic.packets_received, nic.errors_received, nic.packets_dropped_inbound),
+            *(nic.bytes_sent, nic.packets_sent, nic.errors_sent, nic.packets_dropped_outbound),
         )
-        for one in _interfaces(qemu, nics)
+        for nic in _interfaces(qemu, nics)
     }
     return Stats({0: cpu}, figures, {}, interfaces, {}, processes=0)
 

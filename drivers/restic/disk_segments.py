@@ -51,7 +51,11 @@ def segment_size(size: int) -> int:
 def touched(size: int, extents: Iterable[range]) -> set[int]:
     """Return the offsets of a disk's segments that overlap some ranges of bytes."""
     step = segment_size(size)
-    return {offset for one in extents for offset in range(one.start - one.start % step, min(one.stop, size), step)}
+    return {
+        offset
+        for extent in extents
+        for offset in range(extent.start - extent.start % step, min(extent.stop, size), step)
+    }
 
 
 def extent(size: int, offset: int) -> range:

@@ -215,7 +215,7 @@ def _copy_changes(source: int, file: int, rate: int) -> None:
     size = status.st_size
     os.ftruncate(file, size)
     offset = 0
-    while (offset := min(_next_data(one, offset, size) for one in (source, file))) < size:
+    while (offset := min(_next_data(opened, offset, size) for opened in (source, file))) < size:
         trio.from_thread.check_cancelled()
         began = time.monotonic()
         written = update(file, offset, os.pread(source, _CHUNK_SIZE, offset))

@@ -55,7 +55,9 @@ async def copy(
         for name, target in zip(names, targets, strict=True):
             undo.add(f"delete {target}", driver.delete_volume, target)
             await receiver.promote(received, name, target, accepts_any_size=False)
-        snapshots = {one: target for one, target in zip(sources, targets, strict=True) if target.kind is Kind.SNAPSHOT}
+        snapshots = {
+            source: target for source, target in zip(sources, targets, strict=True) if target.kind is Kind.SNAPSHOT
+        }
         for source, id in (await origin.snapshot_ids(snapshots)).items():
             await driver.keep_snapshot_id(snapshots[source], id)
 

@@ -154,7 +154,9 @@ def _check_rollback(tx: Tx, project: str) -> None:
 
 def _check_profiles(tx: Tx, project: str) -> None:
     """Refuse further profiles to the editor of a single instance. They may have the volumes and secrets of others."""
-    if not any(_allows(tx, one, project) for one in (Entitlement.CREATE, Entitlement.EDIT, Entitlement.EDIT_PROFILES)):
+    if not any(
+        _allows(tx, right, project) for right in (Entitlement.CREATE, Entitlement.EDIT, Entitlement.EDIT_PROFILES)
+    ):
         raise Forbidden(
             f'not authorized: adding a profile needs can_edit_instances on project "{project}": ask an administrator'
         )
@@ -164,7 +166,7 @@ def _check_reference(tx: Tx, id: str, instance: Instance) -> None:
     """Refuse another image to the editor of a single instance. An update pulls it with the project's credentials."""
     restorable = {snapshot.config.get(REFERENCE_KEY) for _id, snapshot in tx.peek.all(SNAPSHOTS, id)}
     sufficient = (Entitlement.CREATE, Entitlement.EDIT, Entitlement.VIEW_IMAGES)
-    is_allowed = any(_allows(tx, one, instance.project) for one in sufficient)
+    is_allowed = any(_allows(tx, right, instance.project) for right in sufficient)
     if not is_allowed and instance.config[REFERENCE_KEY] not in restorable:
         raise Forbidden(
             f'not authorized: choosing an image needs can_view_images on project "{instance.project}": '

@@ -78,9 +78,13 @@ def list_grants(view: View) -> Iterator[Grant]:
     """Yield each common role that a group gives to one of its direct members."""
     for holder in list_holders(view):
         for group in filter(None, (view.get(GROUPS, id) for id in holder.groups)):
-            for one in group.permissions:
-                if (one.entity_type, one.entitlement) in ROLES and (entity := entities.entity_of(view, one)):
-                    yield Grant(holder, one.entitlement, entity, "" if _holds_only(group, one) else group.name)
+            for permission in group.permissions:
+                if (permission.entity_type, permission.entitlement) in ROLES and (
+                    entity := entities.entity_of(view, permission)
+                ):
+                    yield Grant(
+                        holder, permission.entitlement, entity, "" if _holds_only(group, permission) else group.name
+                    )
 
 
 def describe(role: str, entity: Entity) -> str:

@@ -103,11 +103,13 @@ def find(view: View, method: str, name: str) -> Entry:
     check_method(method)
     if entry := get(view, method, name):
         return entry
-    matches = [one for one in list_all(view, method) if name and name == one.trusted_name]
+    matches = [candidate for candidate in list_all(view, method) if name and name == candidate.trusted_name]
     if not matches:
         raise not_found("Identity", name)
     if len(matches) > 1:
-        raise Invalid(f'Several identities are called "{name}". Use an ID: {", ".join(one.id for one in matches[:10])}')
+        raise Invalid(
+            f'Several identities are called "{name}". Use an ID: {", ".join(match.id for match in matches[:10])}'
+        )
     return matches[0]
 
 

@@ -33,8 +33,10 @@ def explain(view: View, identity: Identity | None, entity: Entity, entitlement: 
         return False, [f'No group of the identity grants "{entitlement}" on {entity}.', *_memberships(view, entry)]
     # Viewing comes with every permission, so it explains nothing else.
     decisive = actions - {Entitlement.VIEW, Entitlement.VIEW_PROJECT} or actions
-    sources = [(text, one) for text, one in _sources(view, entry) if any(one.allows(each, *scope) for each in decisive)]
-    sufficient = [text for text, one in sources if entitlements.has(one, entity.type, entitlement, *scope)]
+    sources = [
+        (text, held) for text, held in _sources(view, entry) if any(held.allows(each, *scope) for each in decisive)
+    ]
+    sufficient = [text for text, held in sources if entitlements.has(held, entity.type, entitlement, *scope)]
     return True, sufficient or [text for text, _one in sources]
 
 
@@ -82,7 +84,11 @@ def _memberships(view: View, entry: directory.Entry) -> Iterator[str]:
 
 def _membership(view: View, record: IdentityRecord, id: str, name: str) -> str:
     ways = ["directly"] if id in record.groups else []
-    ways += [f'through the provider\'s group "{one}"' for one in record.provider_groups if id in _mapped(view, one)]
+    ways += [
+        f'through the provider\'s group "{provider_group}"'
+        for provider_group in record.provider_groups
+        if id in _mapped(view, provider_group)
+    ]
     return f'The identity is in group "{name}" {" and ".join(ways)}.'
 
 

@@ -142,11 +142,11 @@ class Grants:
     @cached_property
     def projects(self) -> frozenset[str]:
         """The projects that are named, or have a named instance. `on_server` may apply to further ones."""
-        return frozenset(self.in_projects) | {one.project for one in self.on_instances.values()}
+        return frozenset(self.in_projects) | {held.project for held in self.on_instances.values()}
 
     @cached_property
     def _ids(self) -> dict[tuple[str, str], str]:
-        return {(one.project, one.name): id for id, one in self.on_instances.items()}
+        return {(held.project, held.name): id for id, held in self.on_instances.items()}
 
     @cached_property
     def _filters(self) -> dict[tuple[Entitlement, ...], Callable[[str, str], bool]]:
@@ -192,11 +192,13 @@ class Grants:
         return (
             not other.is_admin
             and other.on_server <= self.on_server
-            and all(self.allows(one, project) for project, held in other.in_projects.items() for one in held)
             and all(
-                self.allows(one, held.project, id) or view.get(INSTANCES, id) is None
+                self.allows(entitlement, project) for project, held in other.in_projects.items() for entitlement in held
+            )
+            and all(
+                self.allows(entitlement, held.project, id) or view.get(INSTANCES, id) is None
                 for id, held in other.on_instances.items()
-                for one in held.entitlements
+                for entitlement in held.entitlements
             )
         )
 

@@ -198,7 +198,9 @@ class BrowserLogins:
         self._set(id, None)
 
     def _set(self, id: str, login: Login | None) -> None:
-        self._local = {key: kept for key, one in (self._local | {id: login}).items() if (kept := unexpired(one))}
+        self._local = {
+            key: kept for key, candidate in (self._local | {id: login}).items() if (kept := unexpired(candidate))
+        }
         self._notify()
 
     def _notify(self) -> None:

@@ -113,7 +113,7 @@ def revoke_of_suspended_accounts(tx: Tx) -> None:
     before = tx.peek
     issuers = {login.author for _id, login in before.all(LOGINS)}
     issuers |= {token.issuer for table in TOKEN_TABLES for _id, token in before.all(table)}
-    issuers |= {one.invitation.author for _id, one in before.all(CREDENTIALS) if one.invitation}
+    issuers |= {credentials.invitation.author for _id, credentials in before.all(CREDENTIALS) if credentials.invitation}
     for issuer in sorted(issuers):
         kind, _, id = issuer.partition(":")
         if kind == IdentityKind.PASSWORD and accounts.grants(before, id) is None:

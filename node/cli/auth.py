@@ -43,7 +43,7 @@ def roles(directory: str | None, style: str) -> None:
 def entitlements(directory: str | None, style: str) -> None:
     """List the entitlements, which `auth explain` and `auth group allow` take."""
     entities = Client(state_directory(directory)).request("GET", "/1.0/metadata/configuration")["entities"]
-    rows = [one | {"on": kind} for kind, entity in entities.items() for one in entity["entitlements"]]
+    rows = [entitlement | {"on": kind} for kind, entity in entities.items() for entitlement in entity["entitlements"]]
     show(rows, ("name", "on", "description"), style)
 
 

@@ -64,12 +64,12 @@ def find_identity(client: Client, who: str) -> str:
     """
     by_id = []
     by_name = []
-    for one in client.request("GET", f"{IDENTITIES}?recursion=1"):
-        name = who.removeprefix(f"{one['authentication_method']}/")
-        if len(name) >= _SHORT_ID and one["id"].startswith(name):
-            by_id.append(reference(one))
-        elif name and name == one["email" if one["authentication_method"] == "oidc" else "name"]:
-            by_name.append(reference(one))
+    for identity in client.request("GET", f"{IDENTITIES}?recursion=1"):
+        name = who.removeprefix(f"{identity['authentication_method']}/")
+        if len(name) >= _SHORT_ID and identity["id"].startswith(name):
+            by_id.append(reference(identity))
+        elif name and name == identity["email" if identity["authentication_method"] == "oidc" else "name"]:
+            by_name.append(reference(identity))
     # OIDC users choose their names, so those never count. An email address must not shadow an ID.
     found = by_id or by_name
     if not found:

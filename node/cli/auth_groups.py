@@ -27,7 +27,7 @@ def list_groups(directory: str | None, style: str) -> None:
     """List the groups, with their permissions and the provider's groups that map to them."""
     rows = Client(state_directory(directory)).request("GET", f"{_GROUPS}?recursion=1")
     for row in rows:
-        row["allows"] = [_describe(one) for one in row["permissions"]]
+        row["allows"] = [_describe(permission) for permission in row["permissions"]]
         row["members"] = sum(map(len, row["identities"].values()))
     show(rows, ("name", "allows", "members", "identity_provider_groups", "description"), style)
 
@@ -91,7 +91,7 @@ def disallow(directory: str | None, project: str | None, instance: str | None, n
     unwanted = _describe(arguments.permission(entitlement, project, instance))
 
     def change(old: dict[str, Any]) -> dict[str, Any]:
-        kept = [one for one in old["permissions"] if _describe(one) != unwanted]
+        kept = [permission for permission in old["permissions"] if _describe(permission) != unwanted]
         if kept == old["permissions"]:
             raise ApiError(f'Group "{name}" does not have {unwanted}. See: lxd-node auth group list')
         return {"description": old["description"], "permissions": kept}
@@ -125,7 +125,7 @@ def remove(directory: str | None, name: str, who: str) -> None:
     def change(old: dict[str, Any]) -> dict[str, Any]:
         if name not in old["groups"]:
             raise ApiError(f'"{who}" was not added to group "{name}". See: lxd-node auth identity list')
-        return {"groups": [one for one in old["groups"] if one != name]}
+        return {"groups": [group_name for group_name in old["groups"] if group_name != name]}
 
     client = Client(state_directory(directory))
     client.update(_member_url(client, who), change)

@@ -225,7 +225,9 @@ def _confirm(client: Client, plan: Any) -> None:
             query = urlencode({"project": step["project"]})
             instances.append(client.request("GET", f"/1.0/instances/{quote(step['name'], safe='')}?{query}"))
     failed = []
-    for instance in sorted(instances, key=lambda one: -int(one["expanded_config"].get("boot.autostart.priority") or 0)):
+    for instance in sorted(
+        instances, key=lambda listed: -int(listed["expanded_config"].get("boot.autostart.priority") or 0)
+    ):
         name = escape_unprintable(f"{instance['project']}/{instance['name']}")
         path = f"/1.0/instances/{quote(instance['name'], safe='')}/state?{urlencode({'project': instance['project']})}"
         try:

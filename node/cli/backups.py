@@ -102,7 +102,10 @@ def run(directory: str | None, project: str | None, destination: str, member: st
     subjects = _once_per_group(subjects)
     is_clustered = client.request("GET", "/1.0/cluster")["enabled"]
     # The configuration comes last, so that it has whatever the other backups need.
-    rounds = ([one for one in subjects if one["project"]], [one for one in subjects if not one["project"]])
+    rounds = (
+        [subject for subject in subjects if subject["project"]],
+        [subject for subject in subjects if not subject["project"]],
+    )
     failures = sum(_back_up(client, some, destination, is_clustered) for some in rounds)
     if failures:
         raise ApiError(f"{failures} of {len(subjects)} backups have failed")
@@ -198,7 +201,7 @@ def list_backups(directory: str | None, style: str, project: str | None, name: s
         rows = _once_per_stack(rows)
     if style in ("table", "csv"):
         for row in rows:
-            row["volumes"] = " ".join(f"{one['pool']}/{one['name']}" for one in row["volumes"])
+            row["volumes"] = " ".join(f"{volume['pool']}/{volume['name']}" for volume in row["volumes"])
             row["group"] = " ".join(row["group"])
             row |= {field: format_size(row[field]) for field in ("size", "added")}
     columns = (
@@ -376,7 +379,7 @@ def restore(
             echo(escape_unprintable(f"    Note: {note}"))
     if dry_run:
         return
-    is_risky = any(one["action"] == "overwrite" or one["used_by"] or one["warnings"] for one in plan)
+    is_risky = any(change["action"] == "overwrite" or change["used_by"] or change["warnings"] for change in plan)
     if is_risky:
         confirm(client, "Continue?", yes, is_routine=True)
     done = run_operation(client, f"restoring {escape_unprintable(name)}", "POST", url, body | {"plan": plan})

@@ -217,7 +217,7 @@ def remove(directory: str | None, name: str, force: bool, yes: bool) -> None:
     else:
         effect = f"{name} will be reset to a standalone server. That is refused while it has instances or volumes"
         trash = client.request("GET", "/1.0/trash?recursion=1&all-projects=true")
-        trashed = ", ".join(f"{one['project']}/{one['name']}" for one in trash if one["location"] == name)
+        trashed = ", ".join(f"{entry['project']}/{entry['name']}" for entry in trash if entry["location"] == name)
         effect += trashed and f"\nIts trash will be deleted permanently, except on shared pools: {trashed}"
     confirm(client, f"Remove {name} from the cluster?", yes, effect=effect, is_routine=not force)
     with progress("removing"):

@@ -186,7 +186,9 @@ class Trial:
     def _await_address(self) -> str:
         def addresses() -> list[str]:
             interfaces = (self._state()["network"] or {}).values()
-            return [one["address"] for nic in interfaces for one in nic["addresses"] if one["scope"] == "global"]
+            return [
+                address["address"] for nic in interfaces for address in nic["addresses"] if address["scope"] == "global"
+            ]
 
         if not any(device["type"] == "nic" for device in self._devices.values()):
             raise _Skipped("the default profile has no NIC")

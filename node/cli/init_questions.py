@@ -180,7 +180,7 @@ def _ask_maas() -> _Config:
 def _ask_overlay(client: Client, preseed: Preseed) -> dict[str, _Config]:
     """Add an overlay to the preseed if the user wants one, and return the default profile's devices."""
     question = "Would you like to create an overlay network, on which instances keep their addresses on every member?"
-    networks = {one["name"]: one["managed"] for one in client.request("GET", "/1.0/networks?recursion=1")}
+    networks = {network["name"]: network["managed"] for network in client.request("GET", "/1.0/networks?recursion=1")}
     if not click.confirm(question, default="cluster" in preseed or not any(networks.values())):
         return {}
     name = click.prompt("What should the overlay be called?", default=OVERLAY, value_proc=_unused_name(networks))

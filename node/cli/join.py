@@ -73,7 +73,7 @@ def choose_disk(client: Client, text: str, given: list[dict[str, str]]) -> list[
     if not pool or not storage_drivers.fetch(client).get(pool["driver"], {}).get("takes_disk"):
         return []
     entry = {"entity": "storage-pool", "name": pool["name"]}
-    is_given = any(entry.items() <= one.items() and one["key"] in ("source", "size") for one in given)
+    is_given = any(entry.items() <= setting.items() and setting["key"] in ("source", "size") for setting in given)
     if is_given or client.exists(f"/1.0/storage-pools/{quote(pool['name'], safe='')}"):
         return []
     if sys.stdin.isatty():

@@ -102,7 +102,7 @@ def set_keys(balancer: _Balancer, settings: tuple[str, ...]) -> None:
 @_with_balancer
 def delete(balancer: _Balancer, yes: bool) -> None:
     """Delete a load balancer."""
-    ports = ", ".join(f"{one['listen_port']}/{one['protocol']}" for one in balancer.request("GET")["ports"])
+    ports = ", ".join(f"{port['listen_port']}/{port['protocol']}" for port in balancer.request("GET")["ports"])
     effect = f"{balancer.address} will no longer serve its ports: {ports or 'none'}"
     confirm(balancer.client, "Delete the load balancer?", yes, effect=effect, is_routine=True)
     balancer.request("DELETE")
@@ -144,7 +144,7 @@ def port() -> None:
 def add_port(balancer: _Balancer, protocol: str, listen_port: str, backends: str) -> None:
     """Spread LISTEN_PORT over the comma-separated BACKENDS. If that entry exists, replace its backends."""
     ports = balancer.request("GET")["ports"]
-    entry = next((one for one in ports if (one["protocol"], one["listen_port"]) == (protocol, listen_port)), None)
+    entry = next((port for port in ports if (port["protocol"], port["listen_port"]) == (protocol, listen_port)), None)
     if entry is None:
         ports.append(entry := {"protocol": protocol, "listen_port": listen_port})
     entry["target_backend"] = backends.split(",")

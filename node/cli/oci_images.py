@@ -99,7 +99,7 @@ def logout(directory: str | None, project: str, host: str) -> None:
 def list_registries(directory: str | None, project: str, style: str) -> None:
     """List a project's logins."""
     logins = Client(state_directory(directory)).request("GET", f"{_url(project)}&recursion=1")
-    rows = [one | {"authority": "private" if one["certificate"] else "system"} for one in logins]
+    rows = [login | {"authority": "private" if login["certificate"] else "system"} for login in logins]
     show(rows, ("name", "username", "authority"), style)
 
 

@@ -40,8 +40,10 @@ def create(directory: str | None, config: tuple[str, ...], pool: str | None, net
         network = network or _OWN_NETWORK
     if not pool or not network:
         devices = [device for _, device in sorted(client.request("GET", "/1.0/profiles/default")["devices"].items())]
-        pool = pool or next((one.get("pool") for one in devices if one.get("path") == "/"), None)
-        parents = (one.get("parent") if one.get("nictype") == "bridged" else one.get("network") for one in devices)
+        pool = pool or next((device.get("pool") for device in devices if device.get("path") == "/"), None)
+        parents = (
+            device.get("parent") if device.get("nictype") == "bridged" else device.get("network") for device in devices
+        )
         network = network or next(filter(None, parents), None)
     if not pool:
         raise click.UsageError("The default profile has no root disk. Name a storage pool with --storage")

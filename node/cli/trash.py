@@ -46,9 +46,9 @@ def list_entries(directory: str | None, project: str, all_projects: bool, style:
 
 def _show_entries(entries: list[dict[str, Any]], style: str, all_projects: bool) -> None:
     if style == "table":
-        entries = [one | {"id": one["id"][:_SHORT_ID]} for one in entries]
+        entries = [entry | {"id": entry["id"][:_SHORT_ID]} for entry in entries]
     if style in ("table", "csv"):
-        entries = [one | {"used": _format_used(one.get("used"))} for one in entries]
+        entries = [entry | {"used": _format_used(entry.get("used"))} for entry in entries]
     columns = ("id", "name", "type", "pool", "location", "used", "snapshots", "deleted_at", "expires_at")
     show(entries, ("project", *columns) if all_projects else columns, style)
 
@@ -97,7 +97,7 @@ def delete(directory: str | None, project: str, entries: tuple[str, ...], yes: b
     """Delete each ENTRY permanently."""
     client = Client(state_directory(directory))
     chosen = {_find(client, project, entry): entry for entry in entries}
-    listed = {one["id"]: one for one in _entries(client, project)}
+    listed = {entry["id"]: entry for entry in _entries(client, project)}
     _show_entries([listed.get(id, {"id": id}) for id in chosen], "table", False)
     confirm(client, f"Permanently delete this from the trash of project {project}?", yes)
     for id, entry in chosen.items():
@@ -131,11 +131,12 @@ def _entries(client: Client, project: str, all_projects: bool = False) -> list[d
 def _find(client: Client, project: str, text: str) -> str:
     """Return the ID of the only entry that has a name, or else whose ID starts with it."""
     entries = _entries(client, project)
-    matches = [one for one in entries if one["name"] == text]
-    matches = matches or [one for one in entries if len(text) >= _SHORT_ID and one["id"].startswith(text)]
+    matches = [entry for entry in entries if entry["name"] == text]
+    matches = matches or [entry for entry in entries if len(text) >= _SHORT_ID and entry["id"].startswith(text)]
     if len(matches) > 1:
         choices = (
-            f"\n  {one['id'][:_SHORT_ID]}  {one['type']}, deleted {format_time(one['deleted_at'])}" for one in matches
+            f"\n  {entry['id'][:_SHORT_ID]}  {entry['type']}, deleted {format_time(entry['deleted_at'])}"
+            for entry in matches
         )
         raise ApiError(f'The trash has several entries for "{text}". Give one of these IDs instead:{"".join(choices)}')
     if matches:

@@ -52,13 +52,17 @@ async def set_addresses(node: Node, endpoints: Endpoints, given: Mapping[str, st
             raise Invalid("This server is not clustered. Change its address with: lxc config set core.https_address")
         members = member_db.members(view)
         name = member_db.name_of(view, node.member)
-        addresses = merge_addresses({one.name: node.address_overrides.address_of(one) for one in members}, given)
+        addresses = merge_addresses(
+            {member.name: node.address_overrides.address_of(member) for member in members}, given
+        )
         if node.store.exclusion_reason or name not in addresses:
             raise Invalid(node.store.exclusion_reason or "This server is still joining its cluster. Try again later")
         with trio.CancelScope(shield=True):  # The listener and the saved addresses must agree.
             try:
                 await endpoints.listen_as(addresses[name])
-                await node.address_overrides.replace(members, {one.number: addresses[one.name] for one in members})
+                await node.address_overrides.replace(
+                    members, {member.number: addresses[member.name] for member in members}
+                )
             finally:
                 unbound = await endpoints.listen_where_possible()
     logger.info("members were given new addresses", addresses=addresses)

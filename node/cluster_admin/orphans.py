@@ -249,7 +249,11 @@ class Orphans:
             try:
                 driver = self._storage.driver(orphan.pool)
                 if isinstance(driver, RecoverableDriver) and orphan.pool not in descriptions:
-                    custom = [one.volume for one in volumes if one.pool == orphan.pool and one.volume.kind in _CUSTOM]
+                    custom = [
+                        candidate.volume
+                        for candidate in volumes
+                        if candidate.pool == orphan.pool and candidate.volume.kind in _CUSTOM
+                    ]
                     descriptions[orphan.pool] = await driver.descriptions(custom)
                 known = descriptions.setdefault(orphan.pool, {})
                 async with driver.read_only(orphan.volume) as path:
@@ -395,12 +399,14 @@ def _custom_metadata(view: View, divergence: Divergence) -> Iterator[tuple[_Orph
                 saved, name=copies.custom_name(volume, divergence), config=config | (state or {})
             )
             yield _Orphan(volume.pool, copies.stored(volume, divergence)), OrphanMetadata(record, "")
-            for one in snapshots:
+            for snapshot_volume in snapshots:
                 # The failover has deleted the records of the snapshots that the replica lacked.
-                unnamed = VolumeSnapshot(f"diverged-{one.id[:8]}", config=record.config, created_at=divergence.until)
-                snapshot = view.get(VOLUME_SNAPSHOTS, one.id, volume.id) or unnamed
+                unnamed = VolumeSnapshot(
+                    f"diverged-{snapshot_volume.id[:8]}", config=record.config, created_at=divergence.until
+                )
+                snapshot = view.get(VOLUME_SNAPSHOTS, snapshot_volume.id, volume.id) or unnamed
                 metadata = OrphanMetadata(snapshot, "", volume=record.name, project=record.project)
-                yield _Orphan(one.pool, copies.stored(one, divergence)), metadata
+                yield _Orphan(snapshot_volume.pool, copies.stored(snapshot_volume, divergence)), metadata
         snapshots = []
 
 

@@ -140,7 +140,7 @@ class Refreshes:
                 if not origin.allow_inconsistent:
                     freezer = freezer_for(self._instances.runner.live(origin.id))
             name = instance.qualified_name
-            parts = {one.name: Volume(Kind.SNAPSHOT, f"{name}/{one.name}") for one in snapshots or ()}
+            parts = {snapshot.name: Volume(Kind.SNAPSHOT, f"{name}/{snapshot.name}") for snapshot in snapshots or ()}
             parts[""] = Volume(Kind.SNAPSHOT if "/" in name else Kind.CONTAINER, name)
             driver = self._storage.driver(record.pool)
             source = _LocalSource(
@@ -179,7 +179,7 @@ class Refreshes:
             instance = intents.readable(self._node, id)
             existing = dict(snapshot_db.list_snapshots(self._node.store.view(), id))
             missing, extra = compare_snapshots(snapshots or (), existing, exclude_older=exclude_older)
-            gained = {str(uuid.uuid4()): one for one in missing}
+            gained = {str(uuid.uuid4()): snapshot for snapshot in missing}
             lost = [] if snapshots is None else extra
             if len({snapshot.name for snapshot in snapshots or ()}) < len(snapshots or ()):
                 raise NodeError("The source server sent two snapshots with the same name")

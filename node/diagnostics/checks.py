@@ -124,7 +124,9 @@ async def run_check(name: str, context: Context) -> Outcome:
 def report_of(outcomes: Mapping[str, Outcome]) -> Report:
     """Combine the outcomes of checks, which are given by name. A check without one is pending."""
     known = {name: outcomes[name] for name in CHECKS if name in outcomes}
-    findings = [msgspec.structs.replace(one, check=name) for name, outcome in known.items() for one in outcome.findings]
+    findings = [
+        msgspec.structs.replace(finding, check=name) for name, outcome in known.items() for finding in outcome.findings
+    ]
     return Report(
         findings=task_checks.without_repetitions(findings),
         passed=[name for name, outcome in known.items() if not (outcome.findings or outcome.skipped)],

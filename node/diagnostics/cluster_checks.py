@@ -204,7 +204,7 @@ def check_certificates(context: Context) -> Iterator[Finding]:
                 "",
                 cluster_wide,
             )
-    for fingerprint, trusted in (one for table in TABLES.values() for one in context.view.all(table)):
+    for fingerprint, trusted in (row for table in TABLES.values() for row in context.view.all(table)):
         if (state := keypair.validity(trusted.certificate)) != keypair.VALID:
             remove = shell_command("lxc config trust remove", fingerprint[:12])
             yield Finding(

@@ -24,7 +24,11 @@ _LOG_SYSCTL = Path("/proc/sys/net/netfilter/nf_log_all_netns")
 
 async def check_overlays(context: Context) -> list[Finding]:
     """Check that the overlays match the database, and that their largest packets reach every online member."""
-    records = {id: one for id, one in context.view.all(NETWORKS) if one.type == OVERLAY and one.phase == "created"}
+    records = {
+        id: network
+        for id, network in context.view.all(NETWORKS)
+        if network.type == OVERLAY and network.phase == "created"
+    }
     if not records:
         return []
     daemon = context.require_daemon()
@@ -34,7 +38,9 @@ async def check_overlays(context: Context) -> list[Finding]:
     healthy = records.keys() - daemon.overlays.errors.keys()
     running = [(records[id], overlay) for id, overlay in daemon.overlays.running.items() if id in healthy]
     rules = await firewall.read() if running else []
-    findings += await trio.to_thread.run_sync(lambda: [one for pair in running for one in _on_host(*pair, rules)])
+    findings += await trio.to_thread.run_sync(
+        lambda: [finding for pair in running for finding in _on_host(*pair, rules)]
+    )
 
     def staying() -> set[int]:
         """Return the members that respond. A host that shuts down removes its overlays before it falls silent."""

@@ -53,9 +53,11 @@ def _unenforced_sizes(context: Context, pool_id: str, pool: str) -> Iterator[Fin
     )
     for _id, project in view.all(PROJECTS):
         is_limited = bool(limits.disk_limit_key(view, project.name, pool))
-        for id, one in view.in_project(INSTANCES, project.name):
-            if (one.member, one.pool) == (context.member, pool) and (is_limited or _needs_quota(expand(view, id))):
-                counts[one.project] += 1
+        for id, instance in view.in_project(INSTANCES, project.name):
+            if (instance.member, instance.pool) == (context.member, pool) and (
+                is_limited or _needs_quota(expand(view, id))
+            ):
+                counts[instance.project] += 1
     for name, count in sorted(counts.items()):
         key = limits.disk_limit_key(view, name, pool)
         yield Finding(

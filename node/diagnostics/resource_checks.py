@@ -190,7 +190,7 @@ async def check_networks(context: Context) -> list[Finding]:
             bridges.append(Bridge(context.directory, network.name, network.config_for(context.member)))
     rules = await firewall.read() if bridges else []
     return findings + await trio.to_thread.run_sync(
-        lambda: [one for each in bridges for one in _bridge_blockers(each, rules)]
+        lambda: [finding for each in bridges for finding in _bridge_blockers(each, rules)]
     )
 
 

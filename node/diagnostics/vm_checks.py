@@ -27,7 +27,7 @@ from lxdnode.node.settings.settings import value_of
 def check_virtual_machines(context: Context) -> Iterator[Finding]:
     """Check that a member which has virtual machines can start them, at full speed. Blocks."""
     instances = (instance for _id, instance in context.view.all(INSTANCES))
-    if not any(one.type == VIRTUAL_MACHINE and one.member == context.member for one in instances):
+    if not any(instance.type == VIRTUAL_MACHINE and instance.member == context.member for instance in instances):
         return
     hypervisor = host.hypervisor()
     if reason := lacks_hypervisor(context.view, context.member, hypervisor):

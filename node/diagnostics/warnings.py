@@ -164,7 +164,7 @@ class Warnings:
 
     def _update(self, report: Report) -> None:
         now = datetime.now(UTC)
-        current = {_identity(one): one for one in self._own(report)}
+        current = {_identity(finding): finding for finding in self._own(report)}
         self._deleted &= current.keys()
         for id, warning in list(self._warnings.items()):
             if finding := current.pop(_identity(warning.finding), None):

@@ -140,7 +140,9 @@ class Evacuations:
             leaving: IDs of the instances that it was sending.
         """
         stopped = (self._get(id) for id, status in self._node.store.view().all(STATUS) if status.stopped_for)
-        self._unstarted = {one.id for one in stopped if self._awaits_restart(one, was_leaving=one.id in leaving)}
+        self._unstarted = {
+            instance.id for instance in stopped if self._awaits_restart(instance, was_leaving=instance.id in leaving)
+        }
         return sorted(self._unstarted)
 
     def _awaits_restart(self, instance: Expanded, *, was_leaving: bool) -> bool:
@@ -162,7 +164,9 @@ class Evacuations:
         with suppress(NotFound):
             async with self._turn(id):
                 group = groups.of(self._node.store.view(), self._get(id))
-                due = [one.id for one in group if one.id in self._unstarted and one.status.stopped_for]
+                due = [
+                    instance.id for instance in group if instance.id in self._unstarted and instance.status.stopped_for
+                ]
                 await self._restart(job, due)
         self._unstarted.discard(id)
 
@@ -198,7 +202,9 @@ class Evacuations:
             # An instance that was already on its way to this member shows up in a later round.
             while due := [instance for instance in self._instances(seen) if is_due(instance)]:
                 seen.update(instance.id for instance in due)
-                for instance in (one for one in groups.in_order(due, priority) if one.id not in job.moved):
+                for instance in (
+                    candidate for candidate in groups.in_order(due, priority) if candidate.id not in job.moved
+                ):
                     if failure := await self._attempt(job, instance, is_due, handle):
                         failures.append(f"\n - {_label(instance)}: {failure}")
             subject = "instances" if failures else "addresses"
@@ -265,7 +271,7 @@ class Evacuations:
         view = self._node.store.view()
         if instance.record.member != member:
             group = [instance, *volumes.must_move_with(view, instance, member)]
-            ids = [one.id for one in group]
+            ids = [instance.id for instance in group]
             job.moved.update(ids)
             # The interrupted run did not record which volumes it left here, so a return follows the rules of any move.
             can_return = member not in volumes.obstacles(view, group)
@@ -285,11 +291,11 @@ class Evacuations:
         job.moved.update(ids)
         namesakes = volumes.namesake_ids(view, map(self._get, ids), decision.target)
         former_volumes = self._local_volumes(ids)
-        for one in map(self._get, ids):
-            job.report(f'Migrating {_label(one)} to "{self._name(decision.target)}"')
+        for grouped in map(self._get, ids):
+            job.report(f'Migrating {_label(grouped)} to "{self._name(decision.target)}"')
             # An instance that is here because another member was evacuated still returns to that member.
-            if db.origin_of(one) not in (other.number for other in members(view)):
-                await self._set_origin(job, one, member)
+            if db.origin_of(grouped) not in (other.number for other in members(view)):
+                await self._set_origin(job, grouped, member)
         try:
             await self._relocate(job, ids, decision.target, decision.mode, namesakes)
         except cancellation.OperationCancelled:
@@ -327,22 +333,22 @@ class Evacuations:
         group = [instance]
         if instance.record.member != member and db.origin_of(instance) == member:
             group += volumes.must_move_with(view, instance, member, needs_all=needs_all)
-            job.moved.update(one.id for one in group)
+            job.moved.update(instance.id for instance in group)
             await self._bring_back(job, group, needs_all=needs_all)
         else:
             await self._start(job, [instance.id])
-        for one in (one for one in group if db.origin_of(one) == member):
-            await self._set_origin(job, one, 0)
+        for returning in (instance for instance in group if db.origin_of(instance) == member):
+            await self._set_origin(job, returning, 0)
 
     async def _bring_back(self, job: Job, group: list[Expanded], *, needs_all: bool) -> None:
         member = self._node.member
         view = self._node.store.view()
-        ids = [one.id for one in group]
+        ids = [instance.id for instance in group]
         source = group[0].record.member
         mode = policy.move_mode(view, group[0], job.mode) if len(group) == 1 else policy.MIGRATE
-        for one in group:
-            job.report(f'Migrating {_label(one)} from "{self._name(source)}"')
-            workload = volumes.workload(view, one, is_live=mode == policy.LIVE_MIGRATE)
+        for grouped in group:
+            job.report(f'Migrating {_label(grouped)} from "{self._name(source)}"')
+            workload = volumes.workload(view, grouped, is_live=mode == policy.LIVE_MIGRATE)
             placement.resolve_target(view, self._node, workload, self._name(member))
         volumes.carried_by_all(view, group, member, needs_all=needs_all)
         former_volumes = self._local_volumes(ids)

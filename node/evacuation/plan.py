@@ -97,8 +97,8 @@ def decide(
         preferred={
             member for member, replica in replicas_of(view, instance.id).items() if not replica.is_being_deleted
         },
-        needs_memory=any(one.status.state != STOPPED or policy.should_run(one) for one in group),
-        companions=[volumes.workload(view, one, is_live=False) for one in others],
+        needs_memory=any(grouped.status.state != STOPPED or policy.should_run(grouped) for grouped in group),
+        companions=[volumes.workload(view, other, is_live=False) for other in others],
     )
     live_obstacle = "" if instance.status.state == STOPPED else policy.live_obstacle(instance)
     try:
@@ -119,7 +119,7 @@ def decide(
         return Decision(FAIL, reason=". ".join([*reasons, "To stop the instance instead, set cluster.evacuate=stop"]))
     if others:
         reason = f"It {groups.describe_tie(instance, others)}, so they move together"
-        return Decision(mode, target, reason, tuple(one.id for one in others))
+        return Decision(mode, target, reason, tuple(other.id for other in others))
     is_live = requested == policy.LIVE_MIGRATE and instance.status.state != STOPPED
     if is_live and live_obstacle:
         return Decision(FAIL, reason=f"{live_obstacle}. To restart it instead, set cluster.evacuate=migrate")
@@ -134,19 +134,19 @@ def decide(
 
 def _keep_group(view: View, instance: Expanded, others: list[Expanded], override: str) -> Decision | None:
     """Decide about an instance whose group cannot move by a restart. Return None if it can."""
-    for one in (instance, *others):
-        subject = "It" if one is instance else f"It {groups.describe_tie(instance, [one])}, which"
-        mode = policy.requested_mode(one, override)
-        if mode in policy.STOP_MODES or (mode == policy.AUTO and policy.host_dependency(view, one)):
+    for grouped in (instance, *others):
+        subject = "It" if grouped is instance else f"It {groups.describe_tie(instance, [grouped])}, which"
+        mode = policy.requested_mode(grouped, override)
+        if mode in policy.STOP_MODES or (mode == policy.AUTO and policy.host_dependency(view, grouped)):
             reason = f"{subject} stays on its member"
             if policy.requested_mode(instance, override) == policy.AUTO:
                 return Decision(policy.STOP, reason=reason)
             return Decision(FAIL, reason=f"{reason}. To stop the instance instead, set cluster.evacuate=stop")
-        if mode == policy.LIVE_MIGRATE and one.status.state != STOPPED:
+        if mode == policy.LIVE_MIGRATE and grouped.status.state != STOPPED:
             reason = f"{subject} cannot be live-migrated together with other instances"
             return Decision(FAIL, reason=f"{reason}. To restart it instead, set cluster.evacuate=migrate")
-        if reason := policy.backup_obstacle(view, one.id):
-            return Decision(FAIL, reason=reason if one is instance else f"{subject} cannot move. {reason}")
+        if reason := policy.backup_obstacle(view, grouped.id):
+            return Decision(FAIL, reason=reason if grouped is instance else f"{subject} cannot move. {reason}")
     return None
 
 

@@ -123,7 +123,11 @@ class EvacuationSteps:
             await self._relocate(id, request, requestor)
         except (NodeError, DriverError, OSError) as error:
             group = self._existing([id, *request.others])
-            stopped = [one for one in group if one.record.member == self._node.member and one.status.stopped_for]
+            stopped = [
+                instance
+                for instance in group
+                if instance.record.member == self._node.member and instance.status.stopped_for
+            ]
             try:
                 await groups.start_in_order(stopped, partial(self.start, requestor=requestor))
             except (NodeError, DriverError) as second:
@@ -134,7 +138,9 @@ class EvacuationSteps:
         """Stop the locked instances of a move by `boot.stop.priority`."""
         handles = {live.id: live for live in running}
         ordered = groups.in_order(map(self._get, handles), groups.STOP_PRIORITY)
-        for later in (one for one in ordered[1:] if handles[one.id].running.alive):  # It may exit without its peer.
+        for later in (
+            instance for instance in ordered[1:] if handles[instance.id].running.alive
+        ):  # It may exit without its peer.
             await self._transact(later.id, requestor, partial(db.set_stopped_for, id=later.id, member=member))
         for instance in ordered:
             await self._stop(instance.id, member, requestor, handles[instance.id])
@@ -143,16 +149,20 @@ class EvacuationSteps:
         ids = [id, *request.others]
         stop = partial(self._stop_group, request.member, requestor)
         async with locked(self._node, id, Action.MOVE, others=request.others):
-            for one in ids:
-                if reason := policy.backup_obstacle(self._node.store.view(), one):
-                    raise NodeError(reason if one == id else f'"{self._get(one).name}" must move with it. {reason}')
-            for one in ids:
-                if self._runner.live(one) is None and policy.should_run(self._get(one)):
-                    await self._transact(one, requestor, partial(db.set_stopped_for, id=one, member=request.member))
+            for instance_id in ids:
+                if reason := policy.backup_obstacle(self._node.store.view(), instance_id):
+                    raise NodeError(
+                        reason if instance_id == id else f'"{self._get(instance_id).name}" must move with it. {reason}'
+                    )
+            for instance_id in ids:
+                if self._runner.live(instance_id) is None and policy.should_run(self._get(instance_id)):
+                    await self._transact(
+                        instance_id, requestor, partial(db.set_stopped_for, id=instance_id, member=request.member)
+                    )
             running = [live for live in map(self._runner.live, ids) if live]
             instance = self._get(id)
             is_stopping = any(self._get(live.id).status.stopped_for for live in running)
-            if is_stopping or any(self._needs_early_stop(one, request) for one in ids):
+            if is_stopping or any(self._needs_early_stop(instance_id, request) for instance_id in ids):
                 await stop(running)
             elif running and request.mode == policy.LIVE_MIGRATE:
                 await self._prepare_live_move(instance, running[0], request, requestor)

@@ -108,7 +108,9 @@ class BackupConfig(msgspec.Struct):
         """Return the entry of the root volume or of its snapshot, which is empty if the backup has none."""
         if not snapshot:
             return self.volume or BackupVolume()
-        return next((one for one in self.volume_snapshots if one.name.rpartition("/")[2] == snapshot), BackupVolume())
+        return next(
+            (volume for volume in self.volume_snapshots if volume.name.rpartition("/")[2] == snapshot), BackupVolume()
+        )
 
 
 class Index(msgspec.Struct):
@@ -227,7 +229,8 @@ def _describe(view: View, instance: Expanded, snapshots: list[Snapshot], pool: P
             instance.name, instance.record.volume, instance.record.volume_description, location, instance.type
         ),
         "volume_snapshots": [
-            _volume(one.name, one.volume or {}, one.volume_description, location, instance.type) for one in snapshots
+            _volume(snapshot.name, snapshot.volume or {}, snapshot.volume_description, location, instance.type)
+            for snapshot in snapshots
         ],
     }
 

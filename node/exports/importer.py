@@ -213,7 +213,9 @@ async def restore(
             instance, warnings = instance_db.outside_moved_stack(view, instance, node.member)
         volume = description.volume_of()
         instance = replace(instance, volume=volume.user_keys, volume_description=volume.description)
-        entries = (_with_volume(snapshot_from_backup(view, options.project, one), description) for one in snapshots)
+        entries = (
+            _with_volume(snapshot_from_backup(view, options.project, snapshot), description) for snapshot in snapshots
+        )
         records = await compute(lambda: tuple(snapshot_db.within_bounds(view, entry) for entry in entries))
         origin = BackupSource(
             path=path,

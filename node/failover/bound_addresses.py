@@ -27,7 +27,7 @@ def describe(view: View, instance: Expanded, members: Members) -> list[str]:
             found.append(f'the address of {member}, where the proxy device "{name}" listens on {listen}')
     for port in ports_of(view, instance.id).values():
         overlay = view.get(NETWORKS, port.network)
-        for service in (one for one in services(view) if one.network == overlay):
+        for service in (candidate for candidate in services(view) if candidate.network == overlay):
             if service.target_addresses & {port.ipv4, port.ipv6}:
                 reason = Candidates(view, members).why_lost_with(service.address, instance.record.member)
                 if reason:

@@ -213,10 +213,10 @@ def diverged_data_of(view: View, id: str, members: Members) -> list[DataCopy]:
 
 def check_none(view: View, action: str, *, member: int | None = None, pool: str = "") -> None:
     """Raise Invalid if a member or a pool has diverged data. `action` says what would lose it."""
-    found = [one for one in listed(view) if one.member == member or any(v.pool == pool for v in one.volumes)]
+    found = [data for data in listed(view) if data.member == member or any(v.pool == pool for v in data.volumes)]
     if found:
         raise Invalid(
-            f"Cannot {action}: it has the diverged data {', '.join(one.name for one in found)}. Open or discard that "
+            f"Cannot {action}: it has the diverged data {', '.join(data.name for data in found)}. Open or discard that "
             'first. See "lxd-node failover diverged list --all-projects"'
         )
 
@@ -295,11 +295,13 @@ def choose(view: View, instance: Expanded, members: Members, name: str) -> tuple
     candidates = _candidates(view, instance, members)
     if not candidates:
         raise NodeError("a copy can be chosen only while its member is offline and no replica can take over")
-    for member, choice, copy in (one for one in candidates if one[2].name == name):
+    for member, choice, copy in (candidate for candidate in candidates if candidate[2].name == name):
         if problem := copy.problem or failover_policy.group_obstacle(view, instance):
             raise NodeError(f'"{name}" cannot be started: {problem}')
         return member, choice
-    raise NodeError(f'it has no copy "{name}". Choose one of {", ".join(one[2].name for one in candidates)}')
+    raise NodeError(
+        f'it has no copy "{name}". Choose one of {", ".join(candidate[2].name for candidate in candidates)}'
+    )
 
 
 def advice(view: View, instance: Expanded) -> str:

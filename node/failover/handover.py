@@ -107,7 +107,7 @@ async def wait_until_done(node: Node, id: str, handover: Handover) -> None:
 
     def is_started() -> bool:
         group = groups.of(view(), expand(view(), id)) if view().get(INSTANCES, id) else []
-        return not any(db.unstarted_on(view(), one) for one in group)
+        return not any(db.unstarted_on(view(), instance) for instance in group)
 
     await node.log.wait_until(lambda: not pending_handover(view(), id))
     name = expand(view(), id).name
@@ -147,7 +147,10 @@ async def leave(node: Node, id: str) -> None:
         raise NodeError(unfinished.error or "The cluster has lost its quorum")
 
     def is_cleaned_up() -> bool:
-        return not any(has_diverged(view(), node.member, one) for one in ids) or node.members.has_lost_quorum()
+        return (
+            not any(has_diverged(view(), node.member, instance_id) for instance_id in ids)
+            or node.members.has_lost_quorum()
+        )
 
     with trio.move_on_after(scaled_timeout(_CLEANUP_TIMEOUT)):
         await node.log.wait_until(is_cleaned_up)
@@ -246,16 +249,16 @@ class Releases:
         """Return the instances of a handover in the order of their stop, or raise NodeError unless it is pending."""
         view = self._node.store.view()
         ids = handed_over_with(view, handover)
-        if id not in ids or any(db.handover_obstacle(view, one, self._node.member) for one in ids):
+        if id not in ids or any(db.handover_obstacle(view, instance_id, self._node.member) for instance_id in ids):
             raise NodeError("The failover has been aborted")
-        return groups.in_order((expand(view, one) for one in ids), groups.STOP_PRIORITY)
+        return groups.in_order((expand(view, instance_id) for instance_id in ids), groups.STOP_PRIORITY)
 
     async def _release_cleanly(self, id: str, handover: Handover) -> float:
         """Shut a group down, and return the result of `_flush`."""
         runner = self._instances.runner
-        ids = sorted(one.id for one in self._pending(id, handover))
-        for one in ids:
-            if failure := await self._instances.pool_failure(one):
+        ids = sorted(instance.id for instance in self._pending(id, handover))
+        for instance_id in ids:
+            if failure := await self._instances.pool_failure(instance_id):
                 raise NodeError(failure)
         if any(map(runner.live, ids)):  # This shortens the outage, and causes none if the replication does not work.
             await self._flush(id, handover)

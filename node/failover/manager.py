@@ -157,7 +157,7 @@ class Failover:
             assigned = [
                 id for _key, lease in view.all(LEASES) for id in lease.targets if db.is_assigned(view, id, member)
             ]
-            handed = (id for id, one in view.all(HANDOVERS) if one.target == member and not one.error)
+            handed = (id for id, handover in view.all(HANDOVERS) if handover.target == member and not handover.error)
             assigned += [id for id in handed if view.get(INSTANCES, id)]
             for id in sorted(assigned, key=lambda id: -int_config(expand(view, id), groups.START_PRIORITY)):
                 jobs.request(_TAKE_OVER, id, self._take_over)
@@ -317,7 +317,9 @@ class Failover:
                 raise NodeError(f'Storage pool "{pool}" has failed')
         if self.lease.is_handing_over(id):  # The release replicates, and the target must get exactly that replica.
             return False
-        if all(one.record.phase == "created" for one in group):  # Otherwise the end of a move calls for the next one.
+        if all(
+            instance.record.phase == "created" for instance in group
+        ):  # Otherwise the end of a move calls for the next one.
             for volume in replica_db.replicated_ids(self._node.store.view(), group):
                 await self.diverged.keep_parents(volume)  # On btrfs, doing so later would replace newer parents.
             try:
@@ -419,7 +421,7 @@ class Failover:
                 view = self._node.store.view()
                 if id not in remaining or view.get(INSTANCES, id) is None:
                     return
-                group = [one.id for one in replica_db.replicated_together(view, expand(view, id))]
+                group = [instance.id for instance in replica_db.replicated_together(view, expand(view, id))]
                 if running.isdisjoint(group):
                     remaining.difference_update(group)
                     nursery.start_soon(self._leave, id, group, final_replicas)
@@ -439,8 +441,8 @@ class Failover:
         try:
             if self._is_replicated(id):
                 with trio.fail_after(_SHUTDOWN_TIMEOUT):
-                    for one in group:
-                        if failure := await self._instances.pool_failure(one):
+                    for instance_id in group:
+                        if failure := await self._instances.pool_failure(instance_id):
                             raise NodeError(failure)
                     final_replicas.update(dict.fromkeys(group, await self.replication.replicate(id)))
             await handover.leave(self._node, id)
@@ -463,5 +465,5 @@ def _facts(view: View, id: str, members: Members) -> object:
     volumes = [replica_db.parts_of(view, volume) for volume in replica_db.replicated_ids(view, [instance])]
     settings = (instance.config.get(FAILOVER_STANDBY), status.interval([instance]))
     standbys = replica_db.standby_obstacles(view, instance, members)
-    group = [one.id for one in replica_db.replicated_together(view, instance)]
+    group = [grouped.id for grouped in replica_db.replicated_together(view, instance)]
     return volumes, group, settings, standbys, instance.record.phase, instance.status.state == STOPPED

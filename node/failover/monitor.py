@@ -141,7 +141,7 @@ def _plan(node: Node, member: int, lease: Lease, cold_start: ColdStart) -> Lease
             continue
         instance = expand(view, id)
         group = groups.of(view, instance)
-        if targets.get(id) in reachable and all(targets.get(one.id) == targets[id] for one in group):
+        if targets.get(id) in reachable and all(targets.get(grouped.id) == targets[id] for grouped in group):
             continue
         targets.pop(id, None)
         if failover_policy.is_protected(view, id):
@@ -169,7 +169,7 @@ def _reason_to_wait(node: Node, instance: Expanded, lease: Lease, cold_start: Co
         return reason
     if not failover_policy.needs_replica(view, instance):
         return ""
-    if any(one.id in lease.awaited for one in groups.of(view, instance)):
+    if any(grouped.id in lease.awaited for grouped in groups.of(view, instance)):
         return "its daemon was stopped on purpose, and the replica lacks the latest writes"
     if cold_start.is_awaited(member, trio.current_time(), node.settings.number(HEALING_BOOT_GRACE)):
         return f"it may still be booting, and {HEALING_BOOT_GRACE} has not passed"

@@ -129,7 +129,7 @@ def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatu
     )
     status.endpoints = endpoints.of_instance(view, instance)
     group = groups.of(view, instance)
-    status.group = sorted(one.name for one in group if one is not instance)
+    status.group = sorted(other.name for other in group if other is not instance)
     complete = [found for found in replica_db.group_replicas(view, group) if found.is_usable]
     if standby := complete[0].member if complete else _future_standby(view, group):
         status.standby = name_of(view, standby)

@@ -258,11 +258,11 @@ class Takeovers:
         """
         node = self._node
 
-        async def start_one(one: str) -> bool:
-            if one == id:
+        async def start_one(instance_id: str) -> bool:
+            if instance_id == id:
                 return await self._start_or_leave(id)
             with suppress(NodeError, DriverError, OSError):  # Its own job reports the error, and tries again.
-                return is_due(one) and await self._start(one)
+                return is_due(instance_id) and await self._start(instance_id)
             return False
 
         await self._kill_fenced(id)
@@ -313,4 +313,4 @@ class Takeovers:
 
 
 def _qualified_names(instances: list[Expanded]) -> str:
-    return ", ".join(one.qualified_name for one in instances)
+    return ", ".join(instance.qualified_name for instance in instances)

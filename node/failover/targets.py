@@ -16,9 +16,9 @@ from lxdnode.node.store.tables import View
 
 def why_left_behind(view: View, instance: Expanded) -> str:
     """Return why an instance is meant to stay on its member when that goes offline, or ""."""
-    for one in groups.of(view, instance) if settings_of(view, instance.record.member).evacuated else ():
-        if (mode := one.config.get("cluster.evacuate")) in STOP_MODES:
-            which = "the instance" if one is instance else f'"{one.name}" of its group'
+    for grouped in groups.of(view, instance) if settings_of(view, instance.record.member).evacuated else ():
+        if (mode := grouped.config.get("cluster.evacuate")) in STOP_MODES:
+            which = "the instance" if grouped is instance else f'"{grouped.name}" of its group'
             return f"it is evacuated, and {which} has cluster.evacuate={mode}"
     return ""
 

@@ -442,7 +442,7 @@ def decode_redacted(table: str, name: str, value: bytes, replaced: bytes | None 
     decoded = _without_secret_keys(msgspec.msgpack.decode(value), replaced and msgspec.msgpack.decode(replaced))
     if isinstance(decoded, dict) and decoded.get("private_key"):
         decoded["private_key"] = HIDDEN
-    if any(table == one.name for one in (*TOKEN_TABLES, ENDPOINTS, TARGETS, REGISTRIES)):
+    if any(table == known.name for known in (*TOKEN_TABLES, ENDPOINTS, TARGETS, REGISTRIES)):
         decoded["secret"] = HIDDEN
     if table == CHANNELS.name:
         decoded["secrets"] = dict.fromkeys(decoded["secrets"], HIDDEN)

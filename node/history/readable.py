@@ -92,7 +92,7 @@ def _event(view: View, event: dict[str, Any], changes: list[RecordChange]) -> st
     noun, _, verb = event["action"].rpartition("-")
     path, project = event["source"].partition("?")[0], project_of_url(event["source"])
     key = path.removeprefix("/1.0/auth/")
-    if noun == "identity" and (change := next((one for one in changes if one.key == key), None)):
+    if noun == "identity" and (change := next((candidate for candidate in changes if candidate.key == key), None)):
         return f"{verb.capitalize()} {_subject(view, change)}"
     name = re.sub(r"\b([0-9a-f]{12})[0-9a-f]{52}\b", r"\1", unquote(_COLLECTIONS.sub("", path)))
     place = "" if project == DEFAULT_PROJECT or noun == "project" else f" in project {project}"

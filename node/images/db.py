@@ -69,7 +69,11 @@ def find(view: View, project: str, prefix: str, *, public_only: bool = False) ->
         ]
     else:
         matches = []
-    matches = [(one, image) for one, image in matches if image.phase == "created" and (image.public or not public_only)]
+    matches = [
+        (image_id, image)
+        for image_id, image in matches
+        if image.phase == "created" and (image.public or not public_only)
+    ]
     if not matches:
         raise not_found("Image", prefix)
     if len(matches) > 1:
@@ -80,7 +84,11 @@ def find(view: View, project: str, prefix: str, *, public_only: bool = False) ->
 def all_images(view: View, project: str, *, public_only: bool = False) -> list[tuple[str, Image]]:
     """Return (fingerprint, record) for every image that is not being deleted, sorted by fingerprint."""
     matches = view.all(IMAGES, image_group(project))
-    return [(one, image) for one, image in matches if image.phase == "created" and (image.public or not public_only)]
+    return [
+        (image_id, image)
+        for image_id, image in matches
+        if image.phase == "created" and (image.public or not public_only)
+    ]
 
 
 def find_downloaded(view: View, project: str, source: Remote) -> Image | None:

@@ -415,7 +415,9 @@ def update(
     bounds.check(
         f'Instance "{old.name}" with its profiles',
         bounds.measure(*added, (profile for _, profile in profile_records)),
-        bounds.measure(old.local, old.record.devices, (tx.get(PROFILES, one) for one in old.record.profiles)),
+        bounds.measure(
+            old.local, old.record.devices, (tx.get(PROFILES, profile_id) for profile_id in old.record.profiles)
+        ),
     )
     validation.check_root_disk(old.record, local)  # Before the error that the other pool does not exist.
     previous = (own, local) if is_restored else (old.record.config, old.record.devices)

@@ -196,7 +196,7 @@ def _sharing_obstacle(view: View, instance: Expanded, group: list[Expanded]) -> 
     """Return why an instance's volumes, or the other instances of its group, cannot come along, or ""."""
 
     def find() -> list[tuple[Expanded, str]]:
-        return [(one, obstacle(view, one) or volume_obstacle(view, one)) for one in group]
+        return [(grouped, obstacle(view, grouped) or volume_obstacle(view, grouped)) for grouped in group]
 
     for other, reason in groups.once(view, group, _sharing_obstacle, find) if len(group) > 1 else ():
         if reason and other.id != instance.id:
@@ -207,14 +207,14 @@ def _sharing_obstacle(view: View, instance: Expanded, group: list[Expanded]) -> 
 def group_obstacle(view: View, instance: Expanded) -> str:
     """Return why an instance could not fail over with all of its volumes and their other users, or "" if it could."""
     group = groups.of(view, instance)
-    missing = groups.names((one for one in group if not is_true(one.config.get(FAILOVER, ""))), without=instance)
+    missing = groups.names((other for other in group if not is_true(other.config.get(FAILOVER, ""))), without=instance)
     unprotected = missing and f"it fails over only together with {missing}: set {FAILOVER}=true there too"
     return _sharing_obstacle(view, instance, group) or unprotected
 
 
 def configured_standby(group: Iterable[Expanded]) -> str:
     """Return the name of the standby that any instance of a group asks for, or ""."""
-    return next(filter(None, (one.config.get(FAILOVER_STANDBY) for one in group)), "")
+    return next(filter(None, (instance.config.get(FAILOVER_STANDBY) for instance in group)), "")
 
 
 def check(tx: Tx, id: str) -> None:
@@ -239,7 +239,9 @@ def check(tx: Tx, id: str) -> None:
     old = expand(tx.peek, id).config.get(FAILOVER_STANDBY) if tx.peek.get(INSTANCES, id) else None
     if standby and standby != old and standby not in {member.name for member in member_db.hosts(view)}:
         raise Invalid(f'Invalid {FAILOVER_STANDBY}: "{standby}" is not a cluster member that can run instances')
-    differing = [one for one in group if standby and one.config.get(FAILOVER_STANDBY, "") not in ("", standby)]
+    differing = [
+        instance for instance in group if standby and instance.config.get(FAILOVER_STANDBY, "") not in ("", standby)
+    ]
     if differing:
         raise Invalid(
             f'Instance "{instance.name}" {groups.describe_tie(instance, differing)}, so they have one standby. '

@@ -33,7 +33,7 @@ def of(view: View, instance: Expanded) -> list[Expanded]:
         group = _find(view, instance)
         if _is_settled(instance) and view.get(INSTANCES, instance.id) and instance == expand(view, instance.id):
             known.update(dict.fromkeys(group, group))
-    return [instance if id == instance.id else one for id, one in group.items()]
+    return [instance if id == instance.id else other for id, other in group.items()]
 
 
 def _known(view: View) -> dict[str, Mapping[str, Expanded]]:
@@ -58,13 +58,15 @@ def _find(view: View, instance: Expanded) -> Mapping[str, Expanded]:
             if other.id not in group:
                 group[other.id] = other
                 unvisited.append(other)
-    return {one.id: one for one in sorted(group.values(), key=_age)}
+    return {instance.id: instance for instance in sorted(group.values(), key=_age)}
 
 
 def once(view: View, group: Sequence[Expanded], key: Hashable, compute: Callable[[], T]) -> T:
     """Return a fact about a whole group as `View.cached` does. Each instance asks for it, and there may be hundreds."""
     known = _known(view).get(group[0].id, {})
-    is_known = len(known) == len(group) and all(one is known.get(one.id) or one == known.get(one.id) for one in group)
+    is_known = len(known) == len(group) and all(
+        instance is known.get(instance.id) or instance == known.get(instance.id) for instance in group
+    )
     return view.cached((key, next(iter(known))), compute) if is_known else compute()
 
 
@@ -101,7 +103,7 @@ def _age(instance: Expanded) -> tuple[float, str]:
 
 def in_order(instances: Iterable[Expanded], priority: str) -> list[Expanded]:
     """Sort instances by the configuration key `priority`, highest first."""
-    return sorted(instances, key=lambda one: (-int_config(one, priority), one.qualified_name))
+    return sorted(instances, key=lambda instance: (-int_config(instance, priority), instance.qualified_name))
 
 
 async def start_in_order(instances: Iterable[Expanded], start: Callable[[str], Awaitable[bool]]) -> None:
@@ -130,7 +132,7 @@ async def start_in_order(instances: Iterable[Expanded], start: Callable[[str], A
 
 def names(instances: Iterable[Expanded], *, without: Expanded | None = None) -> str:
     """Return the sorted names of instances for a message."""
-    return ", ".join(sorted(one.name for one in instances if without is None or one.id != without.id))
+    return ", ".join(sorted(instance.name for instance in instances if without is None or instance.id != without.id))
 
 
 def describe_tie(instance: Expanded, others: Sequence[Expanded]) -> str:

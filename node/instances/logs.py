@@ -86,8 +86,12 @@ class LogBudget:
 
 async def remove_expired(node: Node) -> None:
     """Remove the expired logs of this member's instances."""
-    known = {one.qualified_name: one for _, one in node.store.view().all(INSTANCES) if one.member == node.member}
-    applications = {name for name, one in known.items() if is_application(one.config)}
+    known = {
+        instance.qualified_name: instance
+        for _, instance in node.store.view().all(INSTANCES)
+        if instance.member == node.member
+    }
+    applications = {name for name, instance in known.items() if is_application(instance.config)}
     await trio.to_thread.run_sync(expire, node.directory / "logs", known, time.time(), applications)
 
 

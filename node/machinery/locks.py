@@ -181,7 +181,11 @@ class Locks:
         ranks = dict.fromkeys(sorted(instances), Rank.INSTANCE) | dict.fromkeys(sorted(volumes), Rank.VOLUME)
         async with self._acquired(ranks, action):
             with self._shown_as_held(list(ranks), action):
-                for session in [one for one in self._sessions if one.id in ranks and action.effect in one.conflicts]:
+                for session in [
+                    candidate
+                    for candidate in self._sessions
+                    if candidate.id in ranks and action.effect in candidate.conflicts
+                ]:
                     session.scope.cancel()
                     await session.ended.wait()
                 yield

@@ -159,7 +159,7 @@ class Sagas:
 
     async def recover(self, nursery: trio.Nursery) -> None:
         """Lock the objects of the interrupted sagas, and conclude these in `nursery` once the daemon is ready."""
-        unfinished = [one for one in self._unfinished() if any(one[0].objects(one[1].intent))]
+        unfinished = [saga for saga in self._unfinished() if any(saga[0].objects(saga[1].intent))]
         if unfinished:
             await nursery.start(self._resume, unfinished)
 

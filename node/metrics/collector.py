@@ -213,7 +213,7 @@ class Metrics:
             samples.add("lxd_node_notifications_total", attempts[id, False], channel.name, "failure")
 
     def _add_findings(self, samples: Samples) -> None:
-        findings = {(one.type, one.subject): one for one in self._warnings.current()}
+        findings = {(finding.type, finding.subject): finding for finding in self._warnings.current()}
         for finding in findings.values():
             samples.add("lxd_node_finding", 1, finding.type, finding.subject, finding.severity, finding.get_impact())
 

@@ -51,7 +51,9 @@ class Samples:
         """Return the samples whose `project` label is one of `projects`."""
         selected = Samples()
         for name, family in self._families.items():
-            selected._families[name].samples = [one for one in family.samples if one.labels.get("project") in projects]
+            selected._families[name].samples = [
+                sample for sample in family.samples if sample.labels.get("project") in projects
+            ]
         return selected
 
     def encode(self) -> bytes:

@@ -176,7 +176,8 @@ async def send(
     if native and (stream_type := _stream_type(native.format, header)):
         offer = replace(header, fs=stream_type, btrfs_features=BTRFS_FEATURES if stream_type == BTRFS else frozenset())
         offer = replace(
-            offer, snapshots=tuple(replace(one, id=native.ids.get(one.name, "")) for one in offer.snapshots)
+            offer,
+            snapshots=tuple(replace(snapshot, id=native.ids.get(snapshot.name, "")) for snapshot in offer.snapshots),
         )
     await _send_header(control, replace(offer, features=features))
     sink_header = await _receive_sink_header(control)
@@ -224,7 +225,7 @@ def _negotiation_error(offer: Header, sink_header: Header, *, is_live: bool) -> 
         return (
             "One server has a block volume and the other a file system volume: request the content type of the source"
         )
-    if sink_header.base and not any(one.id and one.name == sink_header.base for one in offer.snapshots):
+    if sink_header.base and not any(snapshot.id and snapshot.name == sink_header.base for snapshot in offer.snapshots):
         return "The other server asked for the differences from a snapshot that was not offered"
     return ""
 

@@ -66,12 +66,12 @@ class _Move:
 
     def changed(self, **fields: object) -> "_Move":
         """Return the move with other values in all of its requests."""
-        handovers = {id: msgspec.structs.replace(one, **fields) for id, one in self.handovers.items()}
+        handovers = {id: msgspec.structs.replace(handover, **fields) for id, handover in self.handovers.items()}
         return _Move(self.target, self.requestor, handovers)
 
     def begin(self, tx: Tx) -> None:
-        for id, one in self.handovers.items():
-            move_db.begin(tx, id, one.name, one.operation, live=one.live, restarts=one.restarts)
+        for id, handover in self.handovers.items():
+            move_db.begin(tx, id, handover.name, handover.operation, live=handover.live, restarts=handover.restarts)
 
 
 class MoveSource:
@@ -113,8 +113,8 @@ class MoveSource:
         ids = [id, *others]
         locked = _volume_ids(self._carried(ids, target, namesakes))
         async with self._instances.exclusive(id, Action.MOVE, locked, others):
-            for one in ids:
-                check_no_pending_shift(self._node.local_state, one)
+            for instance_id in ids:
+                check_no_pending_shift(self._node.local_state, instance_id)
             running = [live for live in map(self._instances.runner.live, ids) if live]
             live = next(iter(running), None)
             checkpoints = self._instances.runner.driver(live.type).checkpoints if live else None
@@ -133,24 +133,24 @@ class MoveSource:
                 self._instances.runner.checkpoints(live.type)  # Raises if its driver has none.
             carried = await self._prepare_volumes(ids, target, locked, namesakes, is_live=method.has_checkpoint)
             handovers = {
-                one: HandoverRequest(
+                instance_id: HandoverRequest(
                     self._node.member,
-                    name if one == id else get_instance(self._node, one).name,
+                    name if instance_id == id else get_instance(self._node, instance_id).name,
                     operation,
                     live=method.has_checkpoint or method is Method.STREAM,
                     requestor=lifecycle_events.requestor_of(requestor),
                     restarts=live is not None and stop is not None,
-                    volumes=carried[one],
+                    volumes=carried[instance_id],
                     namesakes=list(namesakes),
                     group=ids,
                 )
-                for one in ids
+                for instance_id in ids
             }
             move = _Move(target, requestor, handovers)
             self._node.store.dry_run(move.begin)
-            for one, handover in handovers.items():
-                handover.incremental = not await self._needs_tar(one, is_running=live is not None)
-                handover.replicated = self._replicated_volumes(one, handover)
+            for instance_id, handover in handovers.items():
+                handover.incremental = not await self._needs_tar(instance_id, is_running=live is not None)
+                handover.replicated = self._replicated_volumes(instance_id, handover)
             if live and migration and method is Method.STREAM:
                 await self._send_machine(live, migration, move)
             elif running:
@@ -248,9 +248,9 @@ class MoveSource:
             send = self._recovery.replicator.send
             taken_at = await send(list(move.handovers), replicated, move.target, handover.operation)
             move = move.changed(replica_taken_at=taken_at)
-        companions = {id: one for id, one in move.handovers.items() if id != move.id}
-        for id, one in companions.items():
-            await self._request(id, move.target, "receive", msgspec.structs.replace(one, waits=True))
+        companions = {id: handover for id, handover in move.handovers.items() if id != move.id}
+        for id, companion in companions.items():
+            await self._request(id, move.target, "receive", msgspec.structs.replace(companion, waits=True))
         await self._request(move.id, move.target, "receive", move.changed(companions=companions).handover)
 
     async def _request(self, id: str, target: int, step: str, handover: HandoverRequest) -> None:

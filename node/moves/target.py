@@ -191,9 +191,9 @@ class MoveTarget:
 
     async def _conclude(self, moved: Expanded, request: HandoverRequest) -> None:
         """Finish a committed move. `moved` has the name from before it, which MAAS still knows the instance by."""
-        for one in (moved, *(expand(self._node.store.view(), id) for id in request.companions)):
-            await self._recovery.clear_intent(one.id)
-            self._maas.schedule_sync(one)
+        for arrived in (moved, *(expand(self._node.store.view(), id) for id in request.companions)):
+            await self._recovery.clear_intent(arrived.id)
+            self._maas.schedule_sync(arrived)
 
     async def _write_intent(
         self, id: str, side: Literal["receive", "take"], name: str, request: HandoverRequest
@@ -457,12 +457,12 @@ class MoveTarget:
         requests = {id: request} | request.companions
 
         def complete_all(tx: Tx) -> None:
-            for one, own in requests.items():
-                self._complete(tx, one, own)
+            for instance_id, own in requests.items():
+                self._complete(tx, instance_id, own)
 
         try:
-            for one, own in request.companions.items():
-                self._check_not_restarted(one, own)
+            for companion_id, own in request.companions.items():
+                self._check_not_restarted(companion_id, own)
             await transact(self._node, f"member:{request.member}", complete_all)
         except Unavailable:
             raise  # The transaction may have committed anyway. `MoveRecovery` finds out.

@@ -112,7 +112,7 @@ def carried(
         volumes_db.check_not_reserved(volume)
         if all(instance.id < user.id for user in others):
             snapshots = snapshots_db.list_snapshots(view, id)
-            parts = [VolumeRef(one, pool, Kind.CUSTOM_SNAPSHOT, one) for one in snapshots]
+            parts = [VolumeRef(snapshot_id, pool, Kind.CUSTOM_SNAPSHOT, snapshot_id) for snapshot_id in snapshots]
             found[id] = [*parts, VolumeRef(id, pool, Kind.CUSTOM, to_driver_volume(volume).name)]
     _check_namesakes_attachable(view, instance, target)
     return [found[id] for id in sorted(found)]
@@ -167,8 +167,8 @@ def _explain_sharing(view: View, instance: Expanded, staying: list[Expanded], ta
 
 def carried_by_all(view: View, group: Sequence[Expanded], target: int, *, needs_all: bool = False) -> Carried:
     """Return the volumes of `carried` for all instances of a move."""
-    ids = {one.id for one in group}
-    return [parts for one in group for parts in carried(view, one, target, needs_all=needs_all, group=ids)]
+    ids = {instance.id for instance in group}
+    return [parts for instance in group for parts in carried(view, instance, target, needs_all=needs_all, group=ids)]
 
 
 def obstacles(view: View, group: Sequence[Expanded], *, needs_all: bool = False) -> dict[int, str]:
@@ -192,7 +192,7 @@ def must_move_with(view: View, instance: Expanded, target: int = 0, *, needs_all
 
     That is the rest of an instance's group, unless they are tied only by caches which that member has too.
     """
-    others = [one for one in groups.of(view, instance) if one.id != instance.id]
+    others = [other for other in groups.of(view, instance) if other.id != instance.id]
     if not others:
         return []
     targets = {target} if target else {member.number for member in hosts(view)} - {instance.record.member}

@@ -313,7 +313,7 @@ class Networks(ResourceReconciler[Network]):
         config = _bridge_record(view, name).config if project == DEFAULT_PROJECT else {}
         local = await self.dynamic_leases(name, project)
         subnets = (config.get(f"ipv{version}.address", "") for version in (4, 6))
-        gateways = [Lease(f"{name}.gw", "", one.partition("/")[0], "gateway") for one in subnets if "/" in one]
+        gateways = [Lease(f"{name}.gw", "", subnet.partition("/")[0], "gateway") for subnet in subnets if "/" in subnet]
         static = [
             _render_lease(Lease(nic.instance, nic.hwaddr, address, "static"), project, name_of(view, instance.member))
             async for id, instance in Sliced(view.in_project(INSTANCES, project))

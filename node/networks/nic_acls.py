@@ -104,6 +104,6 @@ def _rules(view: View, nic: used_by.Nic, config: Mapping[str, str]) -> acl.NicRu
         hwaddr=nic.hwaddr,
         addresses=",".join(filter(None, addresses)),
         config=config,
-        ingress=[rule for one in applied for rule in one.ingress],
-        egress=[rule for one in applied for rule in one.egress],
+        ingress=[rule for acl in applied for rule in acl.ingress],
+        egress=[rule for acl in applied for rule in acl.egress],
     )

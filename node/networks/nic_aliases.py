@@ -209,7 +209,7 @@ class BridgeAliases:
         changed = self._changed.take(self._node.log, self._candidates)
         async for id in Sliced(changed):
             self._read_instance(view, id)
-        networks = [(one.name, one.config) for _id, one in view.all(NETWORKS) if one.type == "bridge"]
+        networks = [(network.name, network.config) for _id, network in view.all(NETWORKS) if network.type == "bridge"]
         if networks != self._networks:
             async for id in Sliced(list(self._candidates)):
                 self._read_instance(view, id)
@@ -222,7 +222,7 @@ class BridgeAliases:
         if record is None or not any(KEY in device for device in devices_of(view, record).values()):
             return
         self._candidates.add(id)
-        fans = {one.name for _id, one in view.all(NETWORKS) if is_fan(one.config)}
+        fans = {network.name for _id, network in view.all(NETWORKS) if is_fan(network.config)}
         is_local = record.member == self._node.member
         if not is_local and not fans:
             return

@@ -138,15 +138,17 @@ class Overlays:
         """
         async with self._lock:
             await self._read_publications()
-            await self._sync_or_raise([id for id, one in self._tracked.items() if one.driver.spec.number == number])
+            await self._sync_or_raise(
+                [id for id, tracked in self._tracked.items() if tracked.driver.spec.number == number]
+            )
 
     async def remove(self, number: int) -> None:
         """Remove the overlay with a number from this host, if it exists."""
         async with self._lock:
             self._forget(number)
             await overlay.remove(self._node.directory, number)
-            others = (one for _id, one in self._node.store.view().all(NETWORKS) if one.number)
-            if not any(Namespace.of_overlay(self._node.directory, one.number).exists for one in others):
+            others = (network for _id, network in self._node.store.view().all(NETWORKS) if network.number)
+            if not any(Namespace.of_overlay(self._node.directory, network.number).exists for network in others):
                 await self._wireguard.stop()
 
     async def shut_down(self) -> None:
@@ -190,7 +192,9 @@ class Overlays:
 
     async def _publish(self) -> float | None:
         view = self._node.store.view()
-        is_guarded_witness = is_witness(view, self._node.member) and any(one.number for _id, one in view.all(NETWORKS))
+        is_guarded_witness = is_witness(view, self._node.member) and any(
+            network.number for _id, network in view.all(NETWORKS)
+        )
         if self._tracked or is_guarded_witness:
             async with self._publish_lock:
                 await overlay_endpoints.publish(self._node, self._wireguard if self._tracked else None)
@@ -382,12 +386,12 @@ def _for_driver(network: Network, port: Port) -> spec.Port:
 
 def _policy(view: View, network: Network, own: Mapping[str, str]) -> Policy | None:
     """Return the ACLs of a NIC with the keys `own`. They add to the network's, and its defaults take precedence."""
-    applied = [one for config in (network.config, own) for one in acls.of_network(view, config, network.project)]
+    applied = [acl for config in (network.config, own) for acl in acls.of_network(view, config, network.project)]
     if not applied:
         return None
     settings = {**network.config, **own}
     return Policy(
-        ingress=tuple(tuple(one.ingress) for one in applied),
-        egress=tuple(tuple(one.egress) for one in applied),
+        ingress=tuple(tuple(acl.ingress) for acl in applied),
+        egress=tuple(tuple(acl.egress) for acl in applied),
         defaults=tuple(sorted(item for item in settings.items() if item[0].startswith(f"{acl.KEY}."))),
     )

@@ -69,7 +69,7 @@ class NetworkLeases:
     def discard(self, hwaddr: str) -> None:
         """Remove the lease of a MAC address, if it has one."""
         if lease := self.by_hwaddr.pop(hwaddr, None):
-            if others := tuple(one for one in self.by_label.pop(_label(lease)) if one != lease):
+            if others := tuple(other for other in self.by_label.pop(_label(lease)) if other != lease):
                 self.by_label[_label(lease)] = others
             self.local.discard(hwaddr)
             self.changed.add(lease)
@@ -86,7 +86,7 @@ class _Request(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def addresses(self) -> list[_Address]:
-        return [(self.network, one) for one in (self.lease.hwaddr, self.lease.ipv4, self.lease.ipv6) if one]
+        return [(self.network, address) for address in (self.lease.hwaddr, self.lease.ipv4, self.lease.ipv6) if address]
 
 
 def _requests(instance: Expanded, member: int) -> tuple[_Request, ...]:
@@ -225,7 +225,9 @@ class LeaseWriter:
         running = {address for network, address in held if network == bridge.name}
         known = self._leases.by_hwaddr
         served = {lease.hwaddr for lease in dynamic if "." in lease.address}  # Only IPv4 ranges run out.
-        is_asking = any(lease.hwaddr in running for lease in changed) or any(one in known for one in running - served)
+        is_asking = any(lease.hwaddr in running for lease in changed) or any(
+            hwaddr in known for hwaddr in running - served
+        )
         clients = running | {lease.hwaddr for lease in dynamic}
         tolerated = 0 if bridge.serves_other_hosts else len(self._written)
         if needs_reload(self._obsolete, tolerated, clients, is_asking=is_asking):
@@ -233,7 +235,7 @@ class LeaseWriter:
             self._obsolete.clear()
         stale = {lease.hwaddr for lease in changed if lease.hwaddr not in known} & clients
         # dnsmasq withholds a static address for as long as another instance has leased it.
-        owners = {ip: one for leases in wanted.values() for one in leases for ip in (one.ipv4, one.ipv6)}
+        owners = {ip: lease for leases in wanted.values() for lease in leases for ip in (lease.ipv4, lease.ipv6)}
         for lease in dynamic:
             if (owner := owners.get(lease.address)) and owner.hwaddr != lease.hwaddr:
                 if lease.hwaddr in running:
@@ -282,7 +284,9 @@ class LeaseWriter:
             return leases
         restricted = {project.name for _id, project in view.all(PROJECTS) if is_restricted(project)}
         known = self._leases.by_hwaddr
-        holders = {one.address: split_qualified(known[one.hwaddr].name)[0] for one in dynamic if one.hwaddr in known}
+        holders = {
+            lease.address: split_qualified(known[lease.hwaddr].name)[0] for lease in dynamic if lease.hwaddr in known
+        }
 
         def allowed(lease: StaticLease) -> StaticLease:
             own = split_qualified(lease.name)[0]

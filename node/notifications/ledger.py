@@ -52,7 +52,7 @@ class Ledger(msgspec.Struct):
 
     def open_keys(self, member: int) -> set[str]:
         """Return the keys of a member's current problems, or with 0, of the cluster-wide ones."""
-        return {key for key, one in self.problems.items() if one.member == member and not one.ended_at}
+        return {key for key, problem in self.problems.items() if problem.member == member and not problem.ended_at}
 
     def update(self, member: int, found: Iterable[Problem], now: float, skipped: Collection[str] = ()) -> None:
         """Record all current problems of a member. Its others have ended, unless their check is in `skipped`."""
@@ -65,7 +65,9 @@ class Ledger(msgspec.Struct):
 
     def prune(self, channel_ids: Collection[str], now: float) -> float:
         """Forget old problems and deleted channels, and return when the next problem is old."""
-        ended = sorted(((one.ended_at, key) for key, one in self.problems.items() if one.ended_at), reverse=True)
+        ended = sorted(
+            ((problem.ended_at, key) for key, problem in self.problems.items() if problem.ended_at), reverse=True
+        )
         kept = [(at, key) for at, key in ended[:MAX_ENDED] if at + KEEP_ENDED > now]
         for _at, key in ended[len(kept) :]:
             del self.problems[key]
@@ -75,7 +77,7 @@ class Ledger(msgspec.Struct):
             if any(id not in channel_ids for id in problem.sent):
                 sent = {id: told for id, told in problem.sent.items() if id in channel_ids}
                 self.problems[key] = replace(problem, sent=sent)
-        self.deliveries = {id: one for id, one in self.deliveries.items() if id in channel_ids}
+        self.deliveries = {id: delivery for id, delivery in self.deliveries.items() if id in channel_ids}
         return kept[-1][0] + KEEP_ENDED if kept else math.inf
 
     def due(self, id: str, channel: Channel, now: float, silent: Collection[str] = ()) -> tuple[list[Problem], float]:
@@ -89,17 +91,19 @@ class Ledger(msgspec.Struct):
         times = [(rules.due_at(problem), problem) for problem in self.problems.values()]
         due = [problem for at, problem in times if at <= now]
         # An instance takes its problem along to another member, so the end on the old one is none.
-        going_on = {(one.type, one.subject) for one in self.problems.values() if _is_open_on_instance(one)}
+        going_on = {
+            (problem.type, problem.subject) for problem in self.problems.values() if _is_open_on_instance(problem)
+        }
 
-        def is_silent(one: Problem) -> bool:
-            if one.is_event:
-                return rules.is_in_story(one)
-            is_told_end = bool(one.ended_at) and id in one.sent
-            return is_told_end and (not rules.sends_resolved or (one.type, one.subject) in going_on)
+        def is_silent(problem: Problem) -> bool:
+            if problem.is_event:
+                return rules.is_in_story(problem)
+            is_told_end = bool(problem.ended_at) and id in problem.sent
+            return is_told_end and (not rules.sends_resolved or (problem.type, problem.subject) in going_on)
 
         self.mark_sent(id, filter(is_silent, due))  # The end is recorded without a message, so a recurrence is sent.
         later = min((at for at, _problem in times if at > now), default=math.inf)
-        return [one for one in due if not is_silent(one)], later
+        return [problem for problem in due if not is_silent(problem)], later
 
     def mark_sent(self, id: str, problems: Iterable[Problem]) -> None:
         """Record that a channel was told of problems, which may have changed since."""

@@ -85,8 +85,8 @@ class Notifier:
         if not channels.exist(self._node.store.view()):
             self._latest = None
             return
-        found = sorted((one for one in problems if one.type != NO_QUORUM), key=_priority)
-        incomplete = {*skipped, *(one.check for one in found[MAX_PROBLEMS:])}
+        found = sorted((problem for problem in problems if problem.type != NO_QUORUM), key=_priority)
+        incomplete = {*skipped, *(problem.check for problem in found[MAX_PROBLEMS:])}
         self._latest = Observation(found[:MAX_PROBLEMS], sorted(incomplete))
         self._latest_began_at = began_at
         self._report.set()
@@ -97,17 +97,17 @@ class Notifier:
             raise Unavailable("This member is not the leader")
         ledger = leading.ledger
         now = time.time()
-        own = [msgspec.structs.replace(one, member=member) for one in observation.problems if one.member]
+        own = [msgspec.structs.replace(problem, member=member) for problem in observation.problems if problem.member]
         ledger.update(member, own, now, observation.skipped)
-        shared = [one for one in observation.problems if not one.member]
+        shared = [problem for problem in observation.problems if not problem.member]
         if member != self._node.member:
             # Only the leader's own view of the cluster counts, or two members could undo each other's reports.
             if set(map(key_of, shared)) != ledger.open_keys(0):
                 self._node.diagnostics_due.set()
         elif self._latest_began_at >= self._settled_at():
             ledger.update(0, shared, now, observation.skipped)
-            present = {0, *(one.number for one in members(self._node.store.view()))}
-            for removed in {one.member for one in ledger.problems.values()} - present:
+            present = {0, *(other.number for other in members(self._node.store.view()))}
+            for removed in {problem.member for problem in ledger.problems.values()} - present:
                 ledger.update(removed, [], now)
         leading.wakeup.set()
 
@@ -143,7 +143,7 @@ class Notifier:
             dispatcher.record_test(id)
 
     def _dispatchers(self) -> list[Dispatcher]:
-        return [one for one in (self._leading, self.quorum.dispatcher) if one is not None]
+        return [dispatcher for dispatcher in (self._leading, self.quorum.dispatcher) if dispatcher is not None]
 
     def _settled_at(self) -> float:
         """Return from when the leader knows who is offline. A new daemon counts the silence from its start."""

@@ -83,9 +83,9 @@ class Backups:
         for target in targets:
             view = self._node.store.view()
             subject = with_group(view, subject)  # It may have changed during the wait.
-            series = [one.series(view, target) for one in subject.together]
-            for one in series:
-                catalog.check_room(view, one)
+            series = [included.series(view, target) for included in subject.together]
+            for subject_series in series:
+                catalog.check_room(view, subject_series)
             failed = partial(_record_failure, series=series)
             try:
                 async with catalog.recording(self._node, failed, "record failed backup"):
@@ -98,7 +98,7 @@ class Backups:
             else:
                 metadata = operation.metadata or {}
                 ids = [*metadata.get("backups", ()), id]
-                others = sorted(one.name for one in subject.together if one.id != subject.id)
+                others = sorted(included.name for included in subject.together if included.id != subject.id)
                 operation.update(metadata={**metadata, "backups": ids, "group": others, PROGRESS: "Done"})
         if len(errors) > 1:
             raise NodeError(". ".join(map(error_message, errors)))
@@ -140,13 +140,15 @@ class Backups:
                 size=sum(summary.total_bytes_processed for summary in summaries.values()),
                 added=sum(summary.data_added for summary in summaries.values()),
                 volumes=[
-                    VolumeRef(id=one.id, project=one.record.project, pool=one.pool, name=one.record.name)
-                    for one in captured.manifest.volumes
+                    VolumeRef(id=volume.id, project=volume.record.project, pool=volume.pool, name=volume.record.name)
+                    for volume in captured.manifest.volumes
                 ],
                 was_running=bool(first and first.was_running),
                 group=[
-                    InstanceRef(id=one.id, name=one.own.name, was_running=one.was_running, stack=one.stack)
-                    for one in (captured.manifest.instances if subject.group else ())
+                    InstanceRef(
+                        id=instance.id, name=instance.own.name, was_running=instance.was_running, stack=instance.stack
+                    )
+                    for instance in (captured.manifest.instances if subject.group else ())
                 ],
                 stack=first.stack if first else "",
             )
@@ -160,7 +162,7 @@ class Backups:
                 requestor=operation.author,
                 request=f"back up {subject.label}",
             )
-            return next(one.id for own, one in listings(series, backup) if own.subject == subject.id)
+            return next(listed.id for own, listed in listings(series, backup) if own.subject == subject.id)
 
     async def _capture(self, stack: AsyncExitStack, subject: Subject, chain: Chain) -> Captured:
         if subject.kind == "configuration":
@@ -185,9 +187,13 @@ class Backups:
         async with await trio.open_file(file.name, "wb") as output:
             for frame in frames:
                 await output.write(frame)
-        subjects = [one async for one in Sliced(all_subjects(view, node)) if one and one.kind in ("instance", "image")]
-        objects = [SavedObject(one.kind, one.id, one.project, one.name) for one in subjects]
-        used = {(one.project, one.pool) async for _id, one in Sliced(view.all(INSTANCES))}
+        subjects = [
+            subject
+            async for subject in Sliced(all_subjects(view, node))
+            if subject and subject.kind in ("instance", "image")
+        ]
+        objects = [SavedObject(subject.kind, subject.id, subject.project, subject.name) for subject in subjects]
+        used = {(instance.project, instance.pool) async for _id, instance in Sliced(view.all(INSTANCES))}
         pools = []
         for id, pool in view.all(POOLS):
             async for volume_id, volume in Sliced(volumes_db.all_volumes(view, id)):
@@ -218,7 +224,9 @@ class Backups:
                     sparse[tree] = names
         captured.manifest.sparse = {tree: manifest.encode_names(names) for tree, names in sparse.items()}
         excluded = [f"/{tree}/{name}" for tree, names in sparse.items() for name in names]
-        excluded += [f"/{one.tree}/{name}" for one in captured.manifest.instances for name in (STATE, BACKUP_YAML)]
+        excluded += [
+            f"/{instance.tree}/{name}" for instance in captured.manifest.instances for name in (STATE, BACKUP_YAML)
+        ]
         excluded += [f"/{tree}/{FILE}" for tree in captured.disks]
         captured.manifest.disks = {tree: disk.size for tree, disk in captured.disks.items()}
         show = partial(_show_progress, session)
@@ -289,5 +297,5 @@ def _host(subject: Subject) -> str:
 
 
 def _record_failure(tx: Tx, series: Iterable[Series], error: BaseException | None) -> None:
-    for one in series if error else ():  # A success is recorded together with its backup.
-        catalog.record_outcome(tx, one, "backup", error)
+    for subject_series in series if error else ():  # A success is recorded together with its backup.
+        catalog.record_outcome(tx, subject_series, "backup", error)

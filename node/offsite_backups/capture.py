@@ -241,7 +241,7 @@ class Capturer:
             return Manifest(volumes=self._saved_volumes(view, [subject.id]))
         if any(view.get(INSTANCES, id) is None for id in subject.group):
             raise Superseded(f"The backup of {subject.label} was interrupted by a deletion in its group. Repeat it")
-        instances = [expand(view, one.id) for one in subject.together]
+        instances = [expand(view, included.id) for included in subject.together]
         for instance in instances:
             check_created(instance.record)
             if instance.record.member != self._node.member:
@@ -260,7 +260,7 @@ class Capturer:
             instance=_saved_instance(view, instances[0], INSTANCE_TREE), volumes=volumes, left_out=left_out
         )
         if subject.group:
-            saved.others = [_saved_instance(view, one, f"{INSTANCE_TREE}-{one.name}") for one in instances[1:]]
+            saved.others = [_saved_instance(view, other, f"{INSTANCE_TREE}-{other.name}") for other in instances[1:]]
         for instance, entry in zip(instances, saved.instances, strict=True):
             # A service that is between a crash and its restart must not be missing from its restored stack.
             is_awaited = bool(entry.stack) and should_run(instance)
@@ -281,13 +281,28 @@ class Capturer:
     def _parts(self, manifest: Manifest) -> list[_Part]:
         driver = self._storage.driver
         parts = [
-            _Part(one.id, one.tree, driver(one.pool), to_driver_volume(one.record), one.record.content_type == "block")
-            for one in manifest.volumes
+            _Part(
+                volume.id,
+                volume.tree,
+                driver(volume.pool),
+                to_driver_volume(volume.record),
+                volume.record.content_type == "block",
+            )
+            for volume in manifest.volumes
         ]
         roots = []
-        for one in manifest.instances:
-            root = root_volume(expand(self._node.store.view(), one.id).record)
-            roots.append(_Part(one.id, one.tree, driver(one.pool), root, layout_of(one.type).has_disk, is_root=True))
+        for saved_instance in manifest.instances:
+            root = root_volume(expand(self._node.store.view(), saved_instance.id).record)
+            roots.append(
+                _Part(
+                    saved_instance.id,
+                    saved_instance.tree,
+                    driver(saved_instance.pool),
+                    root,
+                    layout_of(saved_instance.type).has_disk,
+                    is_root=True,
+                )
+            )
         return roots + parts
 
 

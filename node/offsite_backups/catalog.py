@@ -309,7 +309,9 @@ async def synchronize(
     await node.store.confirm()
     view = node.store.view()
     cluster = node.log.identity.cluster
-    series_by_key = {one.key: one async for one in Sliced(all_series(view)) if one.target == session.target_id}
+    series_by_key = {
+        series.key: series async for series in Sliced(all_series(view)) if series.target == session.target_id
+    }
     listed: dict[str, dict[str, Backup]] = defaultdict(dict)
     async for entry in Sliced(await compute(manifest.entries, snapshots)):
         series = as_local(entry, session.target_id, cluster)
@@ -323,9 +325,9 @@ async def synchronize(
     async for key, series in Sliced(series_by_key.items()):
         recorded = dict(view.all(BACKUPS, key))
         # A backup that was recorded after the listing began is not missing.
-        lost = {id: one for id, one in recorded.items() if id not in listed[key] and before.get(BACKUPS, id, key)}
-        backups = recorded | {id: msgspec.structs.replace(one, is_missing=True) for id, one in lost.items()}
-        known[key] = {id: one for id, one in (backups | listed[key]).items() if stored_id(id) not in deleted}
+        lost = {id: backup for id, backup in recorded.items() if id not in listed[key] and before.get(BACKUPS, id, key)}
+        backups = recorded | {id: msgspec.structs.replace(backup, is_missing=True) for id, backup in lost.items()}
+        known[key] = {id: backup for id, backup in (backups | listed[key]).items() if stored_id(id) not in deleted}
         kept[key] = _kept(view, series, list(known[key].values()))
         needed.update(map(stored_id, kept[key]))  # All of a group stays while one of its instances keeps the backup.
     async for key, series in Sliced(series_by_key.items()):
@@ -340,8 +342,10 @@ async def synchronize(
 
 
 def _unneeded(snapshots: list[Snapshot], needed: set[str], cluster: str, deleted: Collection[str]) -> list[Snapshot]:
-    owners = ((one, manifest.tag_of(one, "cluster"), manifest.tag_of(one, "backup")) for one in snapshots)
-    return [one for one, owner, id in owners if id in deleted or (owner == cluster and id not in needed)]
+    owners = (
+        (snapshot, manifest.tag_of(snapshot, "cluster"), manifest.tag_of(snapshot, "backup")) for snapshot in snapshots
+    )
+    return [snapshot for snapshot, owner, id in owners if id in deleted or (owner == cluster and id not in needed)]
 
 
 def _write(tx: Tx, series: Series, backups: dict[str, Backup | None]) -> None:

@@ -360,7 +360,9 @@ class Coverages:
             return (not only_local or subject.member == member) and (projects is None or subject.project in projects)
 
         subjects = all_subjects(view, self._node, only_local=only_local)
-        async for coverage in self._of(view, (one if one and is_selected(one) else None for one in subjects)):
+        async for coverage in self._of(
+            view, (subject if subject and is_selected(subject) else None for subject in subjects)
+        ):
             yield coverage
 
     def of_local_instances(self, view: View, ids: Iterable[str]) -> AsyncIterator[Coverage]:

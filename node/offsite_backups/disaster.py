@@ -137,7 +137,7 @@ def _map_members(
     view: View, saved: SavedCluster, entries: Iterable[Entry], chosen: Mapping[str, str]
 ) -> dict[str, str]:
     """Map whole members, so that instances stay with the volumes that they share."""
-    present = sorted(one.name for one in member_db.members(view) if not is_witness(view, one.number))
+    present = sorted(member.name for member in member_db.members(view) if not is_witness(view, member.number))
     old = sorted({*saved.members, *(entry.backup.location for entry in entries)})
     for name, new in chosen.items():
         if name not in old or new not in present:

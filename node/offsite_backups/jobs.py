@@ -184,14 +184,16 @@ class Jobs:
             if _has_died(tx.peek, other) or (other.member == job.member and other_id not in self._own):
                 tx.delete(JOBS, other_id, target_id)
         others = [other for other_id, other in running_jobs(tx, target_id, self.online) if other_id != id]
-        if job.purpose != "read" and any((one.purpose, one.series) == (job.purpose, job.series) for one in others):
+        if job.purpose != "read" and any(
+            (other.purpose, other.series) == (job.purpose, job.series) for other in others
+        ):
             return None
         if job.purpose == "prune" and others and not may_queue:
             _end(tx, target_id, id)
             return None
         if job.purpose == "prune":
             job = msgspec.structs.replace(job, is_waiting=bool(others))
-        elif any(one.purpose == "prune" and (job.purpose == "backup" or not one.is_waiting) for one in others):
+        elif any(other.purpose == "prune" and (job.purpose == "backup" or not other.is_waiting) for other in others):
             return None
         if tx.get(JOBS, id, target_id) != job:
             tx.put(JOBS, id, job, target_id)

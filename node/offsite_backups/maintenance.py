@@ -58,7 +58,7 @@ class Maintenance:
 
     async def update(self, id: str, old: Target, new: Target, operation: Operation) -> None:
         """Replace a target with a valid one. If the way to its repository changes, that is checked first."""
-        before, after = (self._jobs.repository(id, one).access for one in (old, new))
+        before, after = (self._jobs.repository(id, version).access for version in (old, new))
         is_moved = (before.environment(), before.files(), before.location) != (
             after.environment(),
             after.files(),

@@ -123,7 +123,9 @@ class Offsite:
         view = self._node.store.view()
         if self._node.log.status().leader != self._node.member:
             return
-        failing = {one.key async for one in Sliced(targets.all_series(view)) if one.backup.error or one.test.error}
+        failing = {
+            series.key async for series in Sliced(targets.all_series(view)) if series.backup.error or series.test.error
+        }
         for id, state in view.all(TARGET_STATES):
             failing |= {
                 f"{id} {problem}"

@@ -64,7 +64,9 @@ class SavedInstance(msgspec.Struct):
         """Return the disks that attached a volume. Within one backup, its name is unique."""
         place = (volume.pool, volume.record.name)
         return {
-            name: one for name, one in self.expanded_devices.items() if attaches_volume(one) and _place(one) == place
+            name: device
+            for name, device in self.expanded_devices.items()
+            if attaches_volume(device) and _place(device) == place
         }
 
 
@@ -173,7 +175,7 @@ class Manifest(msgspec.Struct):
 
     def users_of(self, volume: SavedVolume) -> list[SavedInstance]:
         """Return the saved instances that attached a volume."""
-        return [one for one in self.instances if one.disks_of(volume)]
+        return [instance for instance in self.instances if instance.disks_of(volume)]
 
     def sharing_volumes(self) -> list[SavedInstance]:
         """Return the others that share volumes with `instance`, directly or through each other."""
@@ -199,14 +201,14 @@ class Manifest(msgspec.Struct):
 
     def missing(self) -> list[SavedVolume]:
         """Return the instances' volumes whose files the backup lacks. Those that did not exist have no ID."""
-        missing = {(one.pool, one.record.name): one for one in self.left_out}
-        devices = (device for one in self.instances for device in one.expanded_devices.values())
+        missing = {(volume.pool, volume.record.name): volume for volume in self.left_out}
+        devices = (device for instance in self.instances for device in instance.expanded_devices.values())
         for disk in filter(attaches_volume, devices):
             pool, name = _place(disk)
             content_type: ContentType = "filesystem" if disk.get("path") else "block"
             record = Volume(name=name, member=0, content_type=content_type)
             missing.setdefault((pool, name), SavedVolume("", "", pool, record))
-        saved = {(one.pool, one.record.name) for one in self.volumes}
+        saved = {(volume.pool, volume.record.name) for volume in self.volumes}
         return [volume for place, volume in missing.items() if place not in saved]
 
 

@@ -118,7 +118,7 @@ class Planner:
         alone = {entry.backup.id for entry in entries if not entry.backup.group}
         bringing = {step.backup for step in instances if not step.is_done} & alone
         separate = [step for step in self._volume_steps.values() if step.backup not in bringing]
-        empty = [self._empty_step(one) for one in lost if one.excluded]
+        empty = [self._empty_step(saved) for saved in lost if saved.excluded]
         return Plan(
             configuration=self._configuration.id,
             created_at=self._configuration.created_at,
@@ -126,13 +126,15 @@ class Planner:
             members=self._members,
             pools=self._saved.pools,
             steps=[*images, *empty, *separate, *instances],
-            lost=[f"{one.kind} {one.project}/{one.name}" for one in lost if not one.excluded],
+            lost=[f"{saved.kind} {saved.project}/{saved.name}" for saved in lost if not saved.excluded],
         )
 
     def _choose(self, entries: Sequence[Entry]) -> tuple[list[_Choice], list[SavedObject]]:
         """Return the objects that have a backup, and those that have none."""
-        known = {_identity(one): one for one in self._saved.objects}
-        newest = {_identity(one): _Choice(one, entry, one.id) for entry in entries for one in _objects_in(entry)}
+        known = {_identity(saved): saved for saved in self._saved.objects}
+        newest = {
+            _identity(saved): _Choice(saved, entry, saved.id) for entry in entries for saved in _objects_in(entry)
+        }
         choices = []
         deleted: dict[tuple[str, ...], _Choice] = {}
         for identity, choice in sorted(newest.items(), key=lambda item: item[1].entry.backup.order):
@@ -145,21 +147,21 @@ class Planner:
                 deleted[*_place(choice.object), choice.object.location] = choice
         lost = []
         used = set()
-        for one in (one for identity, one in known.items() if identity not in newest):
+        for saved_object in (saved for identity, saved in known.items() if identity not in newest):
             # A restored object has a new ID. Until its next backup, it relies on those of its predecessor.
-            former = deleted.get((*_place(one), one.location)) or deleted.get(_place(one))
+            former = deleted.get((*_place(saved_object), saved_object.location)) or deleted.get(_place(saved_object))
             if former is None or former.saved_id in used:
-                lost.append(one)
+                lost.append(saved_object)
             else:
                 used.add(former.saved_id)
-                choices.append(_Choice(one, former.entry, former.saved_id))
+                choices.append(_Choice(saved_object, former.entry, former.saved_id))
         return choices, lost
 
     def _step(self, choice: _Choice, name: str, source: str, is_done: bool) -> Step:
-        one = choice.object
+        saved = choice.object
         backup = choice.entry.backup
         member = self._members[source]
-        return Step(one.kind, one.project, name, source, member, is_done, backup.id, backup.created_at, backup.size)
+        return Step(saved.kind, saved.project, name, source, member, is_done, backup.id, backup.created_at, backup.size)
 
     def _image_step(self, choice: _Choice) -> Step:
         image = choice.object
@@ -232,10 +234,10 @@ def _objects_in(entry: Entry) -> Iterator[SavedObject]:
         yield SavedObject("volume", volume.id, volume.project, volume.name, volume.pool, entry.backup.location)
 
 
-def _identity(one: SavedObject) -> _Identity:
+def _identity(saved: SavedObject) -> _Identity:
     """Identify an object, also across a rename or a move to another project. Only an image can be in several."""
-    return one.kind, f"{one.project}/{one.id}" if one.kind == "image" else one.id
+    return saved.kind, f"{saved.project}/{saved.id}" if saved.kind == "image" else saved.id
 
 
-def _place(one: SavedObject) -> tuple[str, ...]:
-    return one.kind, one.project, one.pool, one.name
+def _place(saved: SavedObject) -> tuple[str, ...]:
+    return saved.kind, saved.project, saved.pool, saved.name

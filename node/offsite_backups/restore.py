@@ -253,7 +253,7 @@ class Restores:
 
     async def _lock(self, held: AsyncExitStack, plan: Plan, backup: SavedBackup, options: RestoreOptions) -> None:
         """Lock what a plan writes, and check that the plan still holds after the wait."""
-        instances = [*(one.id for one in plan.instances), *(newcomer.id for newcomer in plan.newcomers)]
+        instances = [*(planned.id for planned in plan.instances), *(newcomer.id for newcomer in plan.newcomers)]
         if plan.is_stack:  # In a shared pool, another member may hold the volume of a stopped service.
             overwritten = {
                 volume.id: {"type": "disk", "pool": volume.pool, "source": f"custom/{volume.record.name}"}
@@ -297,12 +297,12 @@ class Restores:
                 pool_id, pool = tx.get_by_name(POOLS, volume.pool)
                 record = msgspec.structs.replace(volume.record, member=node.member)
                 volumes_db.mark_created(tx, pool_id, volumes_db.reserve(tx, pool_id, pool, record, volume.id))
-            for one in plan.instances:
-                if one.is_replaced:
-                    instance_db.update(tx, one.id, host, **_change(_settings(one.spec), expand(tx, one.id)))
+            for planned in plan.instances:
+                if planned.is_replaced:
+                    instance_db.update(tx, planned.id, host, **_change(_settings(planned.spec), expand(tx, planned.id)))
                 else:
-                    _check_no_original(tx.peek, one.spec)
-                    instance_db.reserve(tx, one.id, one.spec, host, "")
+                    _check_no_original(tx.peek, planned.spec)
+                    instance_db.reserve(tx, planned.id, planned.spec, host, "")
 
         if plan.networks.renumbered:  # The instances still have their present configuration at that step.
             await node.store.dry_run_pure(partial(stack_networks.rehearse, planned=plan.networks, member=node.member))
@@ -312,8 +312,13 @@ class Restores:
         snapshot = f"before-restore-{datetime.now(UTC):%Y%m%d-%H%M%S-%f}"[:-3]
         view = self._node.store.view()
         roots = [
-            _Root(one.id, _settings(one.spec) if one.is_replaced else None, _mark_of(view, one.id), str(uuid.uuid4()))
-            for one in plan.instances
+            _Root(
+                planned.id,
+                _settings(planned.spec) if planned.is_replaced else None,
+                _mark_of(view, planned.id),
+                str(uuid.uuid4()),
+            )
+            for planned in plan.instances
         ]
         first = roots[0] if roots else _Root("")
         return _Intent(

@@ -110,7 +110,7 @@ def _mount_point(disk: Mapping[str, str]) -> str:
 
 def _disk_at(devices: Devices, path: str) -> tuple[str, str]:
     """Return the name of the disk with a custom volume that has a guest's path, or "", and the path relative to it."""
-    points = {name: _mount_point(one) for name, one in devices.items() if one.get("type") == "disk"}
+    points = {name: _mount_point(device) for name, device in devices.items() if device.get("type") == "disk"}
     above = [name for name, point in points.items() if point != "/" and f"{path}/".startswith(f"{point}/")]
     if not above:
         return "", path.lstrip("/")
@@ -203,7 +203,7 @@ class FileRestores:
             return self._in_volume(existing, options, "", path.lstrip("/"), path).with_warnings(existing.warnings)
         instance = _destination(view, backup.manifest.instance, options)
         prefix = path.rstrip("/") + "/"
-        points = (_mount_point(one) for one in instance.devices.values() if one.get("type") == "disk")
+        points = (_mount_point(device) for device in instance.devices.values() if device.get("type") == "disk")
         mounts = [point.removeprefix(prefix) for point in points if point != "/" and point.startswith(prefix)]
         place = replace(self._in_instance(instance, options, path), mounts=mounts)
         return place.with_warnings(instance_warnings(instance, backup.manifest.instance, options))
@@ -308,7 +308,7 @@ def _check_may_use_volumes(options: RestoreOptions) -> None:
 def mount_points(backup: SavedBackup, options: RestoreOptions) -> list[str]:
     """Return the sorted paths at which the saved instance had the volumes of its backup, unless one is selected."""
     instance = None if options.volume else backup.manifest.instance
-    attached = [disk for one in backup.manifest.volumes if instance for disk in instance.disks_of(one).values()]
+    attached = [disk for volume in backup.manifest.volumes if instance for disk in instance.disks_of(volume).values()]
     return sorted(map(_mount_point, attached))
 
 
@@ -326,7 +326,7 @@ def locate_saved(backup: SavedBackup, options: RestoreOptions, path: str) -> Sou
             return Source(instance.tree, f"{_ROOTFS}/{relative}".rstrip("/"), instance.own.config.get(DISK_IDMAP, ""))
         disk = instance.expanded_devices[device]
         relative = posixpath.join(subpath(disk), relative).strip("/")
-        volumes = [one for one in volumes if device in instance.disks_of(one)]
+        volumes = [volume for volume in volumes if device in instance.disks_of(volume)]
         if not volumes:
             raise NotFound(f'{path} is on volume "{volume_name(disk)}", which backup {backup.id} leaves out')
     _check_may_use_volumes(options)

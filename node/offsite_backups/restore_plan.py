@@ -215,7 +215,7 @@ class Plan:
     @property
     def replaced(self) -> list[str]:
         """The IDs of the instances that exist."""
-        return [one.id for one in self.instances if one.is_replaced]
+        return [instance.id for instance in self.instances if instance.is_replaced]
 
     def with_fate(self, *fates: Fate) -> list[PlannedVolume]:
         """Return the volumes that have one of the fates."""
@@ -232,22 +232,24 @@ class Plan:
         for newcomer in self.newcomers:
             warnings = ["It has joined the stack since the backup. It keeps its data, and is left stopped"]
             changes.append(RestoreChange("stop", "instance", newcomer.project, newcomer.name, warnings=warnings))
-        for one in self.volumes:
-            record = one.record
+        for volume in self.volumes:
+            record = volume.record
             changes.append(
                 RestoreChange(
-                    one.fate,
+                    volume.fate,
                     "volume",
                     record.project,
                     record.name,
-                    one.pool,
-                    used_by=[*one.others],
-                    warnings=[*one.warnings],
+                    volume.pool,
+                    used_by=[*volume.others],
+                    warnings=[*volume.warnings],
                 )
             )
         return [
-            msgspec.structs.replace(one, location=location, keeps_snapshot=keeps_snapshot and one.action == "overwrite")
-            for one in changes
+            msgspec.structs.replace(
+                change, location=location, keeps_snapshot=keeps_snapshot and change.action == "overwrite"
+            )
+            for change in changes
         ] + _network_changes(self.networks)
 
 
@@ -289,8 +291,8 @@ def location_of(view: View, member: int) -> str:
 
 def check_expected(options: RestoreOptions, changes: Sequence[RestoreChange]) -> None:
     """Raise PreconditionFailed if a restore would touch something that the client has not agreed to."""
-    risky = (one for one in changes if one.action == "overwrite" or one.used_by or one.warnings)
-    if options.expected is not None and any(one not in options.expected for one in risky):
+    risky = (change for change in changes if change.action == "overwrite" or change.used_by or change.warnings)
+    if options.expected is not None and any(change not in options.expected for change in risky):
         raise PreconditionFailed("The plan of the restore has changed since it was shown. Repeat the command")
 
 
@@ -427,20 +429,24 @@ class Planner:
         """Return the plan for instances with their volumes, or for volumes alone."""
         options = self._options
         if options.volume or self._manifest.instance is None:
-            return Plan([self._volume(one, has_data=True) for one in self._manifest.select(options.volume)])
+            return Plan([self._volume(volume, has_data=True) for volume in self._manifest.select(options.volume)])
         named = self._manifest.instance
         if not options.stack:
             self._leave_out_rest_of_stack()
         spared = self._spare_former_members()
         newcomers = self._check_stack() if options.stack else []
-        self._manifest = self._manifest.with_others([one for one in self._manifest.others if one.id in self._names])
+        self._manifest = self._manifest.with_others(
+            [other for other in self._manifest.others if other.id in self._names]
+        )
         for saved in self._manifest.instances:
             if saved.id in self._present:
                 self._check_replaceable(self._present[saved.id], saved)
-        volumes = [self._volume(one, has_data=True) for one in self._manifest.volumes]
-        volumes += [self._volume(one, has_data=False) for one in self._manifest.missing() if self._needs_own(one)]
+        volumes = [self._volume(volume, has_data=True) for volume in self._manifest.volumes]
+        volumes += [
+            self._volume(volume, has_data=False) for volume in self._manifest.missing() if self._needs_own(volume)
+        ]
         in_order = sorted(self._manifest.instances, key=_start_order)
-        instances = [self._instance(one, volumes, spared if one is named else []) for one in in_order]
+        instances = [self._instance(instance, volumes, spared if instance is named else []) for instance in in_order]
         networks = self._plan_networks(instances)
         if options.stack and not options.is_copy and networks.project:
             networks = self._with_ports(networks, instances, [newcomer.id for newcomer in newcomers])
@@ -531,7 +537,7 @@ class Planner:
         """Leave the instances that no longer attach a shared volume out of a restore in place, and return warnings."""
         manifest = self._manifest
         saved = (*manifest.volumes, *manifest.left_out)
-        shared = {self._volume_name(one) for one in saved if len(manifest.users_of(one)) > 1}
+        shared = {self._volume_name(volume) for volume in saved if len(manifest.users_of(volume)) > 1}
         warnings = []
         for other in manifest.others if self._options.replace else ():
             present = self._present.get(other.id)
@@ -592,7 +598,7 @@ class Planner:
         """Return whether an instance needs a decision about a volume that the backup leaves out."""
         if saved.record.content_type == "iso":  # It cannot be written, and an empty one is of no use.
             return False
-        attached = (disk for one in self._manifest.instances for disk in one.disks_of(saved).values())
+        attached = (disk for instance in self._manifest.instances for disk in instance.disks_of(saved).values())
         is_written = any(not is_true(disk.get("readonly")) for disk in attached)
         return is_written or self._by_name(saved.pool, saved.record.name) != saved.id
 
@@ -632,13 +638,13 @@ class Planner:
         id = id or self._by_name(self._pool(saved.pool), name)
         if not id:
             return None
-        own = [one.id for one in self._present.values()]
+        own = [instance.id for instance in self._present.values()]
         # Backups without `Manifest.left_out` do not know the ID.
         return describe(self._view, self._member, options.project, id, own, is_same=saved.id in ("", id))
 
     def _successor(self, saved: SavedVolume, name: str, *, is_anywhere: bool) -> str:
         """Return the ID of the saved volume itself, or of what a move to another pool has made of it, or ""."""
-        for instance in (one for one in self._manifest.instances if one.id in self._present):
+        for instance in (candidate for candidate in self._manifest.instances if candidate.id in self._present):
             for disk in disks.of_instance(self._view, self._present[instance.id]):
                 if disk.device in instance.disks_of(saved) and disk.name == name and disk.volume:
                     return disk.volume
@@ -684,7 +690,7 @@ class Planner:
         if not any(disk.get("path") == "/" and disk.get("pool") == pool for disk in expanded.values()):
             devices = dict(importer.override_root_pool(view, spec, pool))
         present = {
-            one.device: (one.pool, one.name) for one in disks.resolve(view, spec.project, self._member, expanded)
+            disk.device: (disk.pool, disk.name) for disk in disks.resolve(view, spec.project, self._member, expanded)
         }
         for volume in volumes:
             for name, disk in saved.disks_of(volume.saved).items():

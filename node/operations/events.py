@@ -221,7 +221,9 @@ class Events:
 
     def _broadcast(self, type: str, message: dict[str, Any], clients_only: bool = False, author: str = "") -> None:
         """Send an event to all listeners that have subscribed to its type."""
-        listeners = [one for one in self._listeners if type in one.types and not (clients_only and one.local)]
+        listeners = [
+            listener for listener in self._listeners if type in listener.types and not (clients_only and listener.local)
+        ]
         texts: dict[Hashable, str] = {}  # A client can have thousands of listeners, which share one string.
         for listener in listeners:
             if listener.audience not in texts:

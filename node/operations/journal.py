@@ -131,7 +131,9 @@ class Journal:
 
     def _compact(self) -> None:
         """Keep the newest entries, with equal room for each project's listed and unlisted ones if they need it."""
-        latest = {one.id: (one.at, (one.project, one.is_listed), line) for one, line in _decode(self._lines())}
+        latest = {
+            entry.id: (entry.at, (entry.project, entry.is_listed), line) for entry, line in _decode(self._lines())
+        }
         used = Counter[tuple[str, bool]]()
         ranked = []
         for _at, group, line in sorted(latest.values(), reverse=True):

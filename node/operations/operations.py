@@ -499,7 +499,9 @@ class Operations:
     async def history(self) -> list[Entry]:
         """Return last week's long and failed operations, except those that `all` returns before or after the call."""
         current = set(self._known)
-        return [one for one in await self.journal.listed() if one.id not in current and one.id not in self._known]
+        return [
+            entry for entry in await self.journal.listed() if entry.id not in current and entry.id not in self._known
+        ]
 
     def all(self) -> list[Operation]:
         """Return the running and recently finished operations, oldest first."""

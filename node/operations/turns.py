@@ -89,13 +89,13 @@ class Turn:
 def may_start(limits: Limits, running: Collection[Turn], turn: Turn) -> bool:
     """Return whether `turn` fits beside the `running` ones of its lane."""
     running = [other for other in running if other.lane == turn.lane]
-    tenants = [one for one in running if one.is_tenant]
-    active = Counter(one.project for one in tenants if not one.pauses)
+    tenants = [other for other in running if other.is_tenant]
+    active = Counter(other.project for other in tenants if not other.pauses)
     held_by_tenants = sum(max(count - limits.own, 0) for count in active.values())
     is_slot_free = held_by_tenants + len(running) - len(tenants) < limits.shared
     if not turn.is_tenant:
         return is_slot_free
-    if sum(one.project == turn.project for one in tenants) >= limits.per_project:
+    if sum(other.project == turn.project for other in tenants) >= limits.per_project:
         return False
     return active[turn.project] < limits.own or (is_slot_free and held_by_tenants < limits.shared - limits.reserved)
 

@@ -136,7 +136,7 @@ def _check_bounds(tx: Tx, id: str, old: Profile, new: Profile) -> None:
 
     @cache
     def inherited(*ids: str) -> bounds.Size:
-        return bounds.measure({}, {}, (tx.get(PROFILES, one) for one in ids))
+        return bounds.measure({}, {}, (tx.get(PROFILES, profile_id) for profile_id in ids))
 
     for _user, instance in instances_using(tx, id):
         size = bounds.measure(instance.config, instance.devices) + inherited(*instance.profiles)
@@ -151,7 +151,9 @@ def _check_root_disks(tx: Tx, id: str) -> None:
     Instances with a local root disk are skipped. Their errors are reported after the change is saved.
     """
     users = instances_using(tx, id)
-    distinct = {(repr(one.devices), one.pool, *one.profiles): (user, one) for user, one in users}
+    distinct = {
+        (repr(instance.devices), instance.pool, *instance.profiles): (user, instance) for user, instance in users
+    }
     for user, instance in distinct.values():
         if any(is_root(device) for device in instance.devices.values()):
             continue

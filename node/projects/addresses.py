@@ -107,7 +107,7 @@ def _nics(devices: Devices) -> list[dict[str, str]]:
 
 
 def _index_keys(devices: Iterable[Mapping[str, str]]) -> set[str | Subnet]:
-    return {_ANY_RANGE if one.is_range else one.value for device in devices for one in _of_nic(device, "")}
+    return {_ANY_RANGE if address.is_range else address.value for device in devices for address in _of_nic(device, "")}
 
 
 _by_address = InstanceIndex(_index_entries)
@@ -229,5 +229,5 @@ def _instance_subnets(view: View) -> Iterable[Subnet | None]:
                 yield _subnet(device.get("listen", "").partition(":")[2].rpartition(":")[0].strip("[]"))
             # An address on a managed network is in its subnet. Otherwise a client could block any server for all.
             elif device.get("type") == "nic":
-                addresses = (one for one in _of_nic(device, "") if not view.find(NETWORKS.kind, one.scope))
-                yield from (one.value for one in addresses if not isinstance(one.value, str))
+                addresses = (address for address in _of_nic(device, "") if not view.find(NETWORKS.kind, address.scope))
+                yield from (address.value for address in addresses if not isinstance(address.value, str))

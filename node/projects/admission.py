@@ -288,8 +288,12 @@ class _Admission:
             return
         held = (self._tx.get(HELD_ALLOCATIONS, id) or HeldAllocation()).amounts
         old = limits.with_held(old, held)
-        wanted = {one.limit: one.amount or 0 for one in new}
-        before = held | {limits.general_limit(one.limit): one.amount or 0 for one in old if one.limit in project.config}
+        wanted = {allocation.limit: allocation.amount or 0 for allocation in new}
+        before = held | {
+            limits.general_limit(allocation.limit): allocation.amount or 0
+            for allocation in old
+            if allocation.limit in project.config
+        }
         amounts = {limit: amount for limit, amount in before.items() if amount > wanted[limit] > 0}
         if amounts:
             self._tx.put(HELD_ALLOCATIONS, id, HeldAllocation(amounts=amounts))

@@ -148,7 +148,7 @@ def used_by(view: View, name: str) -> list[str]:
     paths += [f"/1.0/placement-groups/{group}" for group in _names(view, PLACEMENT_GROUPS.kind, name)]
     paths += [f"/1.0/images/{id}" for id, image in view.all(IMAGES, image_group(name)) if image.phase == "created"]
     for collection, kind in (("networks", NETWORKS.kind), ("network-acls", ACLS.kind), ("registries", REGISTRIES.kind)):
-        paths += [f"/1.0/{collection}/{quote(one, safe='')}" for one in _names(view, kind, name)]
+        paths += [f"/1.0/{collection}/{quote(object_name, safe='')}" for object_name in _names(view, kind, name)]
     volumes = sorted(custom_volume_url(view, pool, volume) for pool, volume in custom_volumes(view, name))
     return [with_project(path, name) for path in paths] + volumes
 

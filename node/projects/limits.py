@@ -113,10 +113,10 @@ def of_instance(instance: Expanded) -> list[Allocation]:
 def with_held(allocations: list[Allocation], held: Mapping[str, int]) -> list[Allocation]:
     """Raise an instance's allocations to the amounts of its `HeldAllocation`."""
     return [
-        replace(one, value=str(amount))
-        if one.amount and (amount := held.get(general_limit(one.limit), 0)) > one.amount
-        else one
-        for one in allocations
+        replace(allocation, value=str(amount))
+        if allocation.amount and (amount := held.get(general_limit(allocation.limit), 0)) > allocation.amount
+        else allocation
+        for allocation in allocations
     ]
 
 
@@ -166,8 +166,10 @@ def _shape(instance: Instance) -> Hashable:
     return instance.project, instance.type, instance.pool, own, roots, names, *instance.profiles
 
 
-_shapes_by_project = InstanceIndex[str, Hashable](lambda _view, _id, one: [(one.project, _shape(one), 1)])
-_ids_by_shape = InstanceIndex[Hashable, str](lambda _view, id, one: [(_shape(one), id, 1)])
+_shapes_by_project = InstanceIndex[str, Hashable](
+    lambda _view, _id, instance: [(instance.project, _shape(instance), 1)]
+)
+_ids_by_shape = InstanceIndex[Hashable, str](lambda _view, id, instance: [(_shape(instance), id, 1)])
 
 
 def usage(view: View, project: str, without: Collection[str] = ()) -> dict[str, int]:

@@ -79,7 +79,7 @@ def check_acl(view: View, project: Project, old: Acl | None, record: Acl) -> Non
             f"{_MAX_RULES} rules, of {_MAX_RULE_BYTES >> 10} KiB in all"
         )
     if grown := _size(record) - _size(old or Acl()):
-        total = _size(*(one for _id, one in view.in_project(ACLS, project.name)))
+        total = _size(*(record for _id, record in view.in_project(ACLS, project.name)))
         for unit in grown:
             if total[unit] > _MAX_TOTALS[unit]:
                 raise Forbidden(
@@ -91,7 +91,7 @@ def check_acl(view: View, project: Project, old: Acl | None, record: Acl) -> Non
 def _size(*acls: Acl) -> Counter[str]:
     """Measure ACLs in the units of `_MAX_TOTALS`."""
     size = Counter[str]()
-    for rule in (rule for one in acls for rule in (*one.ingress, *one.egress)):
+    for rule in (rule for record in acls for rule in (*record.ingress, *record.egress)):
         fields = (rule.source, rule.destination, rule.source_port, rule.destination_port)
         size["rules"] += 1
         size["comma-separated lists"] += sum("," in field for field in fields)

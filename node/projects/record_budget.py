@@ -62,7 +62,9 @@ def _instance_cost(view: View, id: str) -> int:
     return sum(map(cost, (*records, *_children(view, id, SNAPSHOTS, BACKUPS))))
 
 
-_instance_costs = InstanceIndex[str, None](lambda view, id, one: [(one.project, None, _instance_cost(view, id))])
+_instance_costs = InstanceIndex[str, None](
+    lambda view, id, instance: [(instance.project, None, _instance_cost(view, id))]
+)
 
 
 def _other_records(view: View, project: str, without: Collection[str]) -> Iterator[RawRecord | None]:

@@ -140,8 +140,13 @@ def volumes_of(view: View, id: str, entry: Entry, name: str = "") -> list[HostVo
             *map(to_driver_snapshot, sorted(view.raw_records(VOLUME_SNAPSHOTS.name, id))),
             HostVolume(Kind.CUSTOM, name),
         ]
-    snapshots = sorted((snapshot for _id, snapshot in view.all(SNAPSHOTS, id)), key=lambda one: one.created_at)
-    return [*(HostVolume(Kind.SNAPSHOT, f"{name}/{one.name}") for one in snapshots), HostVolume(Kind.CONTAINER, name)]
+    snapshots = sorted(
+        (snapshot for _id, snapshot in view.all(SNAPSHOTS, id)), key=lambda snapshot: snapshot.created_at
+    )
+    return [
+        *(HostVolume(Kind.SNAPSHOT, f"{name}/{snapshot.name}") for snapshot in snapshots),
+        HostVolume(Kind.CONTAINER, name),
+    ]
 
 
 def volumes_in_pool(view: View, pool_id: str, member: int | None = None) -> Iterator[HostVolume]:
@@ -189,7 +194,7 @@ def add(
         deleted_at=now.timestamp(),
         deleted_by=requestor,
         expires_at=expires_at,
-        size=next(one.amount or 0 for one in allocations if one.limit == limits.DISK),
+        size=next(allocation.amount or 0 for allocation in allocations if allocation.limit == limits.DISK),
     )
     insert(tx, id, entry)
 
@@ -401,7 +406,9 @@ def _excess(view: View, name: str) -> Iterator[str]:
 
 
 _transient_instances = InstanceIndex[str, str](
-    lambda _view, id, one: [(one.project, id, 1)] if one.is_temporary or one.phase in ("pending", "deleting") else []
+    lambda _view, id, instance: (
+        [(instance.project, id, 1)] if instance.is_temporary or instance.phase in ("pending", "deleting") else []
+    )
 )
 
 
@@ -409,7 +416,7 @@ def _transient_objects(view: View, project: str) -> set[str]:
     """Return the IDs of the instances and custom volumes that other work in progress may still remove."""
     ids = set(_transient_instances.get(view, project))
     copies = (one for id in ids if (one := view.get(INSTANCES, id)) and one.is_temporary)
-    prefixes = tuple(f"{one.name}-" for one in copies)  # A restore test names its volumes after its instance.
+    prefixes = tuple(f"{copy.name}-" for copy in copies)  # A restore test names its volumes after its instance.
     for pool in view.raw_records(POOLS.name, ""):
         for id in custom_volume_ids(view, pool, project):
             volume = view.get(VOLUMES, id, pool)

@@ -171,15 +171,15 @@ def listings(series: Series, backup: Backup) -> list[tuple[Series, Backup]]:
     """Return a stored backup as each of its objects lists it. All instances but the first get the ID `ID-NUMBER`."""
     return [
         (
-            replace(series, subject=one.id, name=one.name),
+            replace(series, subject=instance.id, name=instance.name),
             replace(
                 backup,
                 id=f"{backup.id}-{number}" if number else backup.id,
-                was_running=one.was_running,
-                stack=one.stack,
+                was_running=instance.was_running,
+                stack=instance.stack,
             ),
         )
-        for number, one in enumerate(backup.group)
+        for number, instance in enumerate(backup.group)
     ] or [(series, backup)]
 
 

@@ -30,7 +30,9 @@ def _os_release() -> dict[str, str]:
 
 
 def _supported_storage() -> list[dict[str, Any]]:
-    return [{"Name": one.name, "Version": one.version, "Remote": one.is_shared} for one in registry.installed()]
+    return [
+        {"Name": driver.name, "Version": driver.version, "Remote": driver.is_shared} for driver in registry.installed()
+    ]
 
 
 @dataclass

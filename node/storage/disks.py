@@ -162,7 +162,7 @@ def reattached(
         if id == disk.volume:
             continue
         # A move to another pool gives a volume a new ID.
-        moved = next((one for one in present if (one.device, one.name) == (disk.device, disk.name)), None)
+        moved = next((other for other in present if (other.device, other.name) == (disk.device, disk.name)), None)
         if same := _by_id(view, instance, id) or moved:
             result[disk.device] |= {"pool": same.pool, "source": renamed_source(devices[disk.device], same.name)}
         elif disk.volume and other_users(view, instance, disk.volume):

@@ -74,7 +74,7 @@ class SnapshotVolumes:
             deleted: Names of the snapshots that are deleted afterwards.
             size: Bytes that the snapshot's files must fit in, or 0.
         """
-        lost = [_volume(volume.name, one) for one in deleted]
+        lost = [_volume(volume.name, snapshot) for snapshot in deleted]
         await self._pools.driver(pool).check_restore(_volume(volume.name, name), volume, size, lost)
 
     async def restore(

@@ -120,7 +120,9 @@ class Storage(Pools):
             raise NodeError(f"node still has the following custom volumes: {', '.join(names)}")
         backups = backup_db.volume_backups_on(view, number)
         names = [
-            f"{volumes_db.locate(view, id)[1].name}/{one.name}" for id, _, one in backups if one.phase == "created"
+            f"{volumes_db.locate(view, id)[1].name}/{backup.name}"
+            for id, _, backup in backups
+            if backup.phase == "created"
         ]
         if names:
             raise NodeError(f"The member still stores volume backups. Download and delete them: {', '.join(names)}")
@@ -256,7 +258,7 @@ class Storage(Pools):
             for owner in image_db.projects_with(view, fingerprint)
             if (image := view.get(IMAGES, fingerprint, image_group(owner))) and not image.cached
         ]
-        is_limited = all(limits.disk_limit_key(view, one, pool) for one in (project, *owners))
+        is_limited = all(limits.disk_limit_key(view, owner, pool) for owner in (project, *owners))
         return self.driver(pool).capabilities.optimized_images and not is_limited
 
     async def image_volume(self, pool: str, fingerprint: str) -> Volume:

@@ -389,9 +389,9 @@ def check_movable(view: View, pool: str, volume: Volume, new_pool: str, project:
     if project != volume.project and (users := used_by(view, pool, volume)):
         raise Invalid(f'Cannot move volume "{volume.name}" to another project: first detach it from {", ".join(users)}')
     if not registry.find(view.get_by_name(POOLS, new_pool)[1].driver).is_shared:
-        remote = (expand(view, id) for id, one in potential_users(view, pool, volume) if one.member != volume.member)
+        remote = (expand(view, id) for id, user in potential_users(view, pool, volume) if user.member != volume.member)
         names = sorted(
-            one.name for one in remote if any(_uses(disk, pool, volume.name) for disk in one.devices.values())
+            user.name for user in remote if any(_uses(disk, pool, volume.name) for disk in user.devices.values())
         )
         if names:
             raise Invalid(

@@ -136,7 +136,9 @@ class State(msgspec.Struct, frozen=True):
         for group, own in self.tables.get(table, Map()).items():
             others = other.group(table, group)
             if others is not own.documents:
-                yield from ((table, group, name) for name, one in own.documents.items() if others.get(name) != one)
+                yield from (
+                    (table, group, name) for name, document in own.documents.items() if others.get(name) != document
+                )
 
     def without_results(self) -> Self:
         """Return the state without its transaction results, for a reader that keeps it for `changed_keys`."""

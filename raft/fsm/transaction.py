@@ -94,7 +94,9 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def attributed_events(self) -> list[Event]:
         """The events, each with the transaction's location and requestor."""
-        return [Event(one.action, one.source, one.context, self.location, self.requestor) for one in self.events]
+        return [
+            Event(event.action, event.source, event.context, self.location, self.requestor) for event in self.events
+        ]
 
 
 class Committed(msgspec.Struct, frozen=True, tag="committed", tag_field="kind"):

@@ -83,7 +83,7 @@ def _destination_rules(context: DeviceContext, hwaddr: str) -> Iterator[str]:
     yield f"ip6 daddr {spoof_rules.link_local(hwaddr)} accept"
     for family, header in (("ipv4", "ip"), ("ipv6", "ip6")):
         own = (_allowed_address(context, f"{family}.address"), *_routed(context, family))
-        yield from (f"{header} daddr {ip_network(one)} accept" for one in own if one not in ("", NONE))
+        yield from (f"{header} daddr {ip_network(address)} accept" for address in own if address not in ("", NONE))
     yield "udp sport . udp dport { 67 . 68, 547 . 546 } accept"
     yield "icmpv6 type { mld-listener-query, nd-router-advert, nd-neighbor-solicit, nd-neighbor-advert } accept"
     yield "drop"

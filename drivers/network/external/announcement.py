@@ -68,7 +68,7 @@ class Links:
         self.by_name: dict[str, Link] = {}
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
             for name, interface in netlink.host_interfaces().items():
-                own = [ip_interface(f"{one.address}/{one.netmask}") for one in interface.addresses]
+                own = [ip_interface(f"{assigned.address}/{assigned.netmask}") for assigned in interface.addresses]
                 if own:
                     with suppress(OSError):  # The interface was deleted meanwhile.
                         reply = fcntl.ioctl(control, _SIOCGIFFLAGS, struct.pack("40s", name.encode()))

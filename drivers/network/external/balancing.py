@@ -129,7 +129,7 @@ def check(
     check_size(targets)
     forwards.check(Forward(address, "", [choice[0] for choice in choices]), network)
     forwards.check_target_ports(targets)
-    if is_probed and sum(len(one) for port in targets for one in parse_port_ranges(port.listen_port)) > MAX_TARGETS:
+    if is_probed and sum(len(ports) for port in targets for ports in parse_port_ranges(port.listen_port)) > MAX_TARGETS:
         raise ValueError(f"With healthcheck=true, at most {MAX_TARGETS} pairs of a port and a backend are possible")
 
 

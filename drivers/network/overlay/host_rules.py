@@ -69,9 +69,11 @@ def find_exits() -> frozenset[int]:
     exits = set()
     for link in netlink.host_interfaces().values():
         is_guest = link.name.startswith(_GUEST_PREFIXES)
-        own = [ip_interface(f"{one.address}/{one.netmask}") for one in link.addresses]
+        own = [ip_interface(f"{assigned.address}/{assigned.netmask}") for assigned in link.addresses]
         # A host that is itself a container has a veth interface. That of a routed NIC has no subnet.
-        is_hosts = any(not one.is_link_local and (one.network.num_addresses > 1 or not is_guest) for one in own)
+        is_hosts = any(
+            not address.is_link_local and (address.network.num_addresses > 1 or not is_guest) for address in own
+        )
         if link.master and not is_guest:
             exits.add(link.master)
         elif link.peer and is_hosts and not link.name.startswith(layout.HOST_PREFIX):

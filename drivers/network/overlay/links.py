@@ -144,7 +144,7 @@ def _commands(spec: Spec, present: Mapping[str, Any]) -> Iterator[str]:
     for name, wanted in _addresses(spec).items():
         yield f"link set {name} mtu {_TUNNEL_MTU if name == TUNNEL else spec.mtu} up"
         listed = present.get(name, {}).get("addr_info", ())
-        known = {f"{one['local']}/{one['prefixlen']}" for one in listed if one["scope"] == "global"}
+        known = {f"{address['local']}/{address['prefixlen']}" for address in listed if address["scope"] == "global"}
         yield from (f"address del {address} dev {name}" for address in known - wanted)
         yield from (_add_address(name, address) for address in wanted - known)
     yield from (f"route replace default via {spec.uplink.host_address(version)}" for version in spec.versions)
@@ -218,8 +218,8 @@ def _join(name: str) -> None:
 
 def _detached(present: Mapping[str, netlink.Interface]) -> list[str]:
     """Return the ports that have lost their bridge. A port that is being attached is still down."""
-    nics = (one for one in present.values() if one.name.startswith(layout.NIC_PREFIX))
-    return [one.name for one in nics if one.state == "up" and not one.master]
+    nics = (link for link in present.values() if link.name.startswith(layout.NIC_PREFIX))
+    return [nic.name for nic in nics if nic.state == "up" and not nic.master]
 
 
 def _rejoin_ports() -> None:

@@ -154,7 +154,9 @@ class Services:
 
     async def offer(self, spec: Spec, ports: Iterable[Port]) -> None:
         """Offer exactly these ports their addresses by DHCP, and end the leases of all others."""
-        hosts = [dnsmasq.StaticLease(layout.port_name(one.hwaddr), one.hwaddr, one.ipv4, one.ipv6) for one in ports]
+        hosts = [
+            dnsmasq.StaticLease(layout.port_name(port.hwaddr), port.hwaddr, port.ipv4, port.ipv6) for port in ports
+        ]
         before = self._offered
         if hosts == before:
             return

@@ -276,7 +276,9 @@ class RbdImages:
                     logger.warning("keeping a deleted RBD image for its snapshots", image=name, snapshots=foreign)
                     return False
                 # A daemon died while cloning it, or LXD has cloned it.
-                removed = [await self._remove_snapshot(f"{name}@{one['name']}") for one in await self.snapshots(name)]
+                removed = [
+                    await self._remove_snapshot(f"{name}@{snapshot['name']}") for snapshot in await self.snapshots(name)
+                ]
                 return all(removed) and await self._remove(name)
             if _HAS_CLONES in str(error):
                 return False

@@ -270,7 +270,7 @@ class Zfs(RecoverableDriver):
     ) -> None:
         datasets = self.datasets
         existing = set(await self._list_volumes()) if deleted else set()
-        for path in (datasets.path(dataset_name(one)) for one in deleted if one in existing):
+        for path in (datasets.path(dataset_name(gone)) for gone in deleted if gone in existing):
             if foreign := await datasets.foreign_objects(path) + await datasets.foreign_settings(path):
                 raise RestoreRefused(
                     f"Cannot replace the files of {volume}: that deletes one of its snapshots, and with it "

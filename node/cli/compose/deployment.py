@@ -364,7 +364,11 @@ def _external_volumes(target: Target) -> list[str]:
     except ApiError:
         return []
     definitions = files.load(target.project.owner.stack).get("volumes") or {}
-    return [one.get("name") or key for key, one in definitions.items() if one and one.get("external")]
+    return [
+        definition.get("name") or key
+        for key, definition in definitions.items()
+        if definition and definition.get("external")
+    ]
 
 
 @click.command()

@@ -37,7 +37,7 @@ def delete(project: Project, site: Site, step: Step) -> None:
         member = site.member and volume["location"]
         url = project.url("storage-pools", volume["pool"], "volumes", "custom", step.name, target=member)
     elif step.kind == "forward":
-        network = next(one["network"] for one in site.forwards if one["listen_address"] == step.name)
+        network = next(forward["network"] for forward in site.forwards if forward["listen_address"] == step.name)
         url = project.url("networks", network, "forwards", step.name)
     else:
         url = project.url("networks", step.name)
@@ -125,7 +125,7 @@ class Executor:
         elif step.kind == "forward":
             self._forward(dict(stack.forward or {}), step)
         else:
-            service = next(one for one in stack.services if one.instance == step.name)
+            service = next(candidate for candidate in stack.services if candidate.instance == step.name)
             if step.action == "create":
                 instances[step.name] = self._create_instance(stack, site, service)
             elif step.action == "change":

@@ -111,7 +111,9 @@ def _walk(content: Content) -> Iterator[tuple[str, str, os.stat_result]]:
         if stat.S_IFMT(status.st_mode) in _KINDS:
             yield name, path, status
         if stat.S_ISDIR(status.st_mode) and name not in content.excluded:
-            children = sorted(one.name for one in Path(path).iterdir() if content.covers(edits.join(name, one.name)))
+            children = sorted(
+                child.name for child in Path(path).iterdir() if content.covers(edits.join(name, child.name))
+            )
             entries.extend((edits.join(name, child), f"{path}/{child}") for child in children)
 
 

@@ -202,7 +202,7 @@ class Mounts:
         instance = self._site.instances.get(self._owner.instance_name(name), {})
         managed = json.loads(instance.get("config", {}).get(DEVICES) or "[]")
         added = (device for key, device in instance.get("devices", {}).items() if key not in managed)
-        return [str(PurePosixPath("/", one["path"])) for one in added if one.get("source") and one.get("path")]
+        return [str(PurePosixPath("/", disk["path"])) for disk in added if disk.get("source") and disk.get("path")]
 
     def _image_volumes(self, name: str, reference: str) -> list[str]:
         instance = self._owner.instance_name(name)

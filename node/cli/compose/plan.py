@@ -64,9 +64,9 @@ def owned_instances(owner: Owner, site: Site) -> dict[str, Json]:
     """Return a stack's instances by name, each before those that it depends on."""
     found = sorted(
         filter(owner.owns, site.instances.values()),
-        key=lambda one: (-int(one["config"].get("boot.stop.priority") or 0), one["name"]),
+        key=lambda instance: (-int(instance["config"].get("boot.stop.priority") or 0), instance["name"]),
     )
-    return {one["name"]: one for one in found}
+    return {instance["name"]: instance for instance in found}
 
 
 def other_instances(owner: Owner, site: Site) -> dict[str, Json]:
@@ -136,7 +136,7 @@ def _volume_of(device: Mapping[str, str]) -> str:
 def present_address(owner: Owner, site: Site, services: Collection[str]) -> str:
     """Return the external address that a stack has, or that its `services` had when they were backed up, or ""."""
     forwarded = [forward["listen_address"] for forward in own_forwards(owner, site)]
-    configs = (one["config"] for one in owned_instances(owner, site).values())
+    configs = (instance["config"] for instance in owned_instances(owner, site).values())
     recorded = [config.get(ADDRESS) for config in configs if config.get(SERVICE) in services]
     return next(filter(None, forwarded + recorded), "")
 
@@ -258,8 +258,10 @@ def _second_writers(stack: Stack, site: Site) -> list[str]:
     """
 
     def written(devices: Devices) -> set[tuple[str, str]]:
-        disks = (one for one in devices.values() if one.get("source", "tmpfs:") != "tmpfs:" and "path" in one)
-        return {(one["source"], one["path"]) for one in disks if one.get("readonly") != "true"}
+        disks = (
+            device for device in devices.values() if device.get("source", "tmpfs:") != "tmpfs:" and "path" in device
+        )
+        return {(disk["source"], disk["path"]) for disk in disks if disk.get("readonly") != "true"}
 
     return [
         f"{service.name} would write to the data in {path} together with {name}, which is not in the file. "
@@ -410,19 +412,21 @@ def up(stack: Stack, site: Site, *, remove_orphans: bool = False) -> list[Step]:
     if remove_orphans:  # First, because their successors may need their ports.
         steps += [Step("delete", "instance", name) for name in left]
         left = {}
-    left |= {name: one for name, one in site.instances.items() if name in stack.inactive}
+    left |= {name: instance for name, instance in site.instances.items() if name in stack.inactive}
     left |= one_offs(owner, site)
     steps += [
-        Step("create", "instance", one.instance, one.image)
-        for one in stack.services
-        if one.instance not in site.instances
+        Step("create", "instance", service.instance, service.image)
+        for service in stack.services
+        if service.instance not in site.instances
     ]
     steps += _volume_steps(stack, site)
     restarted = set[str]()
     for service in stack.services:
         steps += _service_steps(stack, service, site, restarted)
     steps += _forward_steps(stack, site)
-    in_use = {value for one in left.values() for device in one["devices"].values() for value in device.values()}
+    in_use = {
+        value for instance in left.values() for device in instance["devices"].values() for value in device.values()
+    }
     in_use |= {part for value in in_use for part in value.split("/")}
     keep = in_use | stack.volumes.keys() | stack.networks.keys()
     return steps + [step for step in _cleanup(owner, site, with_data=False) if step.name not in keep]
@@ -431,7 +435,7 @@ def up(stack: Stack, site: Site, *, remove_orphans: bool = False) -> list[Step]:
 def orphans(stack: Stack, site: Site) -> dict[str, Json]:
     """Return the stack's instances whose services are no longer in the file."""
     wanted = {service.instance for service in stack.services} | stack.inactive
-    return {name: one for name, one in owned_instances(stack.owner, site).items() if name not in wanted}
+    return {name: instance for name, instance in owned_instances(stack.owner, site).items() if name not in wanted}
 
 
 def unused_volumes(stack: Stack, site: Site) -> list[str]:
@@ -439,18 +443,18 @@ def unused_volumes(stack: Stack, site: Site) -> list[str]:
     used = {name for service in stack.services for name in service.volumes}
     for instance in site.instances.values():
         # The devices that come from the file are about to be replaced.
-        service = next((one for one in stack.services if one.instance == instance["name"]), None)
+        service = next((candidate for candidate in stack.services if candidate.instance == instance["name"]), None)
         devices = (merged(service, instance) if service else instance)["devices"]
         used |= {part for device in devices.values() for part in device.get("source", "").split("/")}
     # The VOLUME paths of these services are not known yet.
     unborn = {service.name for service in stack.services if service.instance not in site.instances}
     return sorted(
         name
-        for name, one in site.volumes.items()
-        if stack.owner.owns(one)
+        for name, volume in site.volumes.items()
+        if stack.owner.owns(volume)
         and name not in used
-        and not one["config"].keys() & {COPY, BOUND}
-        and one["config"].get(SERVICE) not in unborn
+        and not volume["config"].keys() & {COPY, BOUND}
+        and volume["config"].get(SERVICE) not in unborn
     )
 
 
@@ -506,12 +510,14 @@ def networks_in_use(owner: Owner, site: Site) -> dict[str, list[str]]:
 
 
 def _cleanup(owner: Owner, site: Site, *, with_data: bool) -> list[Step]:
-    volumes = (one for one in site.volumes.values() if owner.owns(one) and (with_data or COPY in one["config"]))
+    volumes = (
+        volume for volume in site.volumes.values() if owner.owns(volume) and (with_data or COPY in volume["config"])
+    )
     kept = networks_in_use(owner, site)
-    networks = (one for one in site.networks.values() if owner.owns(one) and one["name"] not in kept)
+    networks = (network for network in site.networks.values() if owner.owns(network) and network["name"] not in kept)
     return [
-        *(Step("delete", "volume", one["name"]) for one in volumes),
-        *(Step("delete", "network", one["name"]) for one in networks),
+        *(Step("delete", "volume", volume["name"]) for volume in volumes),
+        *(Step("delete", "network", network["name"]) for network in networks),
     ]
 
 
@@ -520,7 +526,7 @@ def down(owner: Owner, site: Site, *, with_data: bool, external: Collection[str]
 
     Volumes with data are deleted only `with_data`, and never the `external` ones, even if the stack has created them.
     """
-    site = replace(site, volumes={name: one for name, one in site.volumes.items() if name not in external})
+    site = replace(site, volumes={name: volume for name, volume in site.volumes.items() if name not in external})
     return [
         *(Step("delete", "forward", forward["listen_address"]) for forward in _all_forwards(owner, site)),
         *(Step("delete", "instance", name) for name in _deletable_instances(owner, site)),

@@ -135,21 +135,27 @@ class Project:
         server = self.client.request("GET", "/1.0")
         is_clustered = server["environment"]["server_clustered"]
         profile = self.get("profiles", "default")["devices"]
-        pool = next((one["pool"] for one in profile.values() if one.get("path") == "/" and "pool" in one), "")
-        instances = {one["name"]: one for one in self.get("instances", recursion="1")}
+        pool = next(
+            (device["pool"] for device in profile.values() if device.get("path") == "/" and "pool" in device), ""
+        )
+        instances = {instance["name"]: instance for instance in self.get("instances", recursion="1")}
         for instance in filter(owns, instances.values()):
             instance["state"] = self._state(instance)
         # Any client can set an image's properties, but only a pull sets its source.
-        images = [one for one in self.get("images", recursion="1") if _is_pulled(one)]
+        images = [image for image in self.get("images", recursion="1") if _is_pulled(image)]
         # Members can have volumes of the same name. The stack's own comes last, and so replaces the others.
         volumes = sorted(self.get("storage-volumes", "custom", recursion="1"), key=owns)
-        networks = {one["name"]: one for one in self.get("networks", recursion="1") if one["managed"]}
-        used = {nic.get("network") for one in filter(owns, instances.values()) for nic in one["devices"].values()}
+        networks = {network["name"]: network for network in self.get("networks", recursion="1") if network["managed"]}
+        used = {
+            nic.get("network") for instance in filter(owns, instances.values()) for nic in instance["devices"].values()
+        }
         forwards = []
         addresses: dict[tuple[str, str], list[str]] = {}
         for name, network in networks.items():
             if owns(network):
-                forwards += [one | {"network": name} for one in self.get("networks", name, "forwards", recursion="1")]
+                forwards += [
+                    forward | {"network": name} for forward in self.get("networks", name, "forwards", recursion="1")
+                ]
             if name in used and network["type"] == "overlay":
                 for lease in sorted(self.get("networks", name, "leases"), key=lambda lease: lease["address"]):
                     addresses.setdefault((name, lease["hostname"]), []).append(lease["address"])
@@ -161,9 +167,9 @@ class Project:
             pool=self.get("storage-pools", pool) if pool else {},
             failover_problems=tuple(problems),
             member=server["environment"]["server_name"] if is_clustered else "",
-            api_ports=frozenset(one.rpartition(":")[2] for one in server["environment"].get("addresses") or ()),
+            api_ports=frozenset(address.rpartition(":")[2] for address in server["environment"].get("addresses") or ()),
             instances=instances,
-            volumes={one["name"]: one for one in volumes if "/" not in one["name"]},
+            volumes={volume["name"]: volume for volume in volumes if "/" not in volume["name"]},
             networks=networks,
             forwards=tuple(forwards),
             addresses=addresses,

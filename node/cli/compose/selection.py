@@ -54,7 +54,9 @@ def with_restarted_dependents(services: Sequence[Service], names: Collection[str
     """Return some names, and those of the services that `depends_on` restarts with them."""
     found = set(names)
     for service in services:
-        if not service.is_job and any(one.restart and name in found for name, one in service.after.items()):
+        if not service.is_job and any(
+            dependency.restart and name in found for name, dependency in service.after.items()
+        ):
             found.add(service.name)
     return found
 
@@ -136,7 +138,9 @@ def as_one_off(stack: Stack, service: Service, instance: str) -> Service:
 
     As in Docker, it has neither the service's DNS names, nor its ports, nor its anonymous volumes.
     """
-    anonymous = {name for name, one in stack.volumes.items() if SERVICE in one.config and COPY not in one.config}
+    anonymous = {
+        name for name, volume in stack.volumes.items() if SERVICE in volume.config and COPY not in volume.config
+    }
     devices = {
         name: {key: value for key, value in device.items() if key != "dns.aliases"}
         for name, device in service.devices.items()

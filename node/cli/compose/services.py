@@ -103,7 +103,7 @@ def restart(target: Target, services: tuple[str, ...]) -> None:
     """
     stack, site = _observe(target, services)
     dependents = selection.with_restarted_dependents(stack.services, services).difference(services)
-    running = (one.name for one in stack.services if site.instances[one.instance]["status"] != "Stopped")
+    running = (service.name for service in stack.services if site.instances[service.instance]["status"] != "Stopped")
     names = dependents.intersection(running).union(services)
     starts = _to_start(target, stack, site, names)
     restarts = [service for service in starts if not services or service.name in names]

@@ -88,7 +88,7 @@ def tmpfs(entry: str) -> Tmpfs:
     """Return an entry of `tmpfs`, such as `/run:size=1m,mode=755`. As in Docker, it is noexec and nosuid by default."""
     path, _, text = entry.partition(":")
     options = {"noexec": "true", "nosuid": "true"}
-    for name, _, value in (one.partition("=") for one in text.split(",") if one):
+    for name, _, value in (option.partition("=") for option in text.split(",") if option):
         options.pop(_TMPFS_SWITCHES.get(name, ""), None)
         options[name] = value or "true"
     only(options, "size", "mode", "uid", "gid", "nodev", *_TMPFS_SWITCHES, *_TMPFS_SWITCHES.values())
@@ -211,7 +211,7 @@ def _ulimits(limits: Json) -> Keys:
     for name, limit in limits.items():
         # Version 2 leaves out a limit of 0.
         pair = (limit.get("soft", 0), limit.get("hard", 0)) if isinstance(limit, dict) else (limit, limit)
-        keys[f"limits.kernel.{name}"] = ":".join("unlimited" if int(one) == -1 else str(one) for one in pair)
+        keys[f"limits.kernel.{name}"] = ":".join("unlimited" if int(bound) == -1 else str(bound) for bound in pair)
     return keys
 
 

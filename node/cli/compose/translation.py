@@ -91,7 +91,7 @@ class _Translation:
             raise Refused(self._problems)
         depths = self._depths()
         services = tuple(
-            self._service(name, depths[name]) for name in sorted(depths, key=lambda one: (depths[one], one))
+            self._service(name, depths[name]) for name in sorted(depths, key=lambda service: (depths[service], service))
         )
         self._check_names(services)
         if self._options.protect:
@@ -153,7 +153,7 @@ class _Translation:
         devices = self._nics(name) | host_disks
         with self._at(name):
             devices |= application_spec.devices(self._publish(name), mounts)
-        volumes = tuple(dict.fromkeys(one.name for one in mounts if isinstance(one, application_spec.Volume)))
+        volumes = tuple(dict.fromkeys(mount.name for mount in mounts if isinstance(mount, application_spec.Volume)))
         return Service(
             name=name,
             instance=instance,
@@ -229,7 +229,7 @@ class _Translation:
         names = [name, service.get("container_name"), service.get("hostname")]
         names += _memberships(service)[network].get("aliases") or ()
         names += [alias for target, _, alias in links if target == name]
-        return list(dict.fromkeys(one.lower() for one in names if one))
+        return list(dict.fromkeys(alias.lower() for alias in names if alias))
 
     def _is_served(self, alias: str) -> bool:
         """Return whether DNS can have an alias. The networks of `default` take no domains that may be public."""
@@ -345,7 +345,9 @@ class _Translation:
         service = self._services[name]
         memberships = _memberships(service)
         extra = service.get("extra_hosts") or {}
-        pairs = list(extra.items()) if isinstance(extra, dict) else [re.split("[=:]", one, maxsplit=1) for one in extra]
+        pairs = (
+            list(extra.items()) if isinstance(extra, dict) else [re.split("[=:]", entry, maxsplit=1) for entry in extra]
+        )
         peers = [
             (peer, key)
             for key in sorted(memberships)
@@ -417,7 +419,7 @@ class _Translation:
         for port in dict.fromkeys(self._ports[name]):
             with self._at(name, "ports"):
                 for other, ports in self._ports.items():
-                    taken = ((one.host, one.protocol, one.address) for one in ports)
+                    taken = ((port.host, port.protocol, port.address) for port in ports)
                     if other < name and (port.host, port.protocol, port.address) in taken:
                         raise ValueError(f'"{other}" publishes {port.host} too. Change one of them')
                 if self._is_forwarded(port):

@@ -70,7 +70,7 @@ def validate_and_expand(
     with _as_invalid(device_prefix):
         on_host = _without_guest_addresses(view, project, devices) if is_application(config) else devices
         validate_devices(without_kept_keys(on_host, previous[1]))
-        if not is_application(config) and any(is_true(one.get("initial.copy")) for one in devices.values()):
+        if not is_application(config) and any(is_true(device.get("initial.copy")) for device in devices.values()):
             raise ValueError('"initial.copy" applies only to application containers, which come from OCI images')
     expanded, expanded_devices = apply_profiles(profiles, config, on_host)
     with _as_invalid(config_prefix):

@@ -148,7 +148,9 @@ class ProfileChanges:
         is_resized = size != (self._node.local_state.get(_SIZES, profile) or _Size()).size
         if is_resized:  # After a failure, some instances have the new size, even if the profile is changed back.
             await self._save_applied_size(profile, _MIXED)
-        local = [(id, one) for id, one in local_instances(self._node.log).items() if profile in one.profiles]
+        local = [
+            (id, instance) for id, instance in local_instances(self._node.log).items() if profile in instance.profiles
+        ]
         async for id, instance in Sliced(sorted(local, key=lambda pair: (pair[1].project, pair[1].name))):
             try:
                 if check:

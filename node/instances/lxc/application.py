@@ -102,7 +102,7 @@ class ApplicationStart:
     async def fill_volumes(self, storage: Storage, locks: Locks) -> None:
         """Fill the empty custom volumes from the image. Their owners must have been shifted for the container."""
         idmap = self._instance.idmap
-        devices = {name: one for name, one in self._instance.devices.items() if disk.attaches_volume(one)}
+        devices = {name: device for name, device in self._instance.devices.items() if disk.attaches_volume(device)}
         has_run = "volatile.last_state.power" in self._instance.status.volatile
         # A volume comes before its subpaths, whose creation would make it look used.
         for name, device in sorted(devices.items(), key=lambda item: (disk.subpath(item[1]), item[0])):
@@ -135,8 +135,8 @@ class ApplicationStart:
             targets = runtime_files.place_mounts(image, mounts, self._instance.idmap)
             self._find_empty_volumes(attached, targets)
         disks = (device.entry for device in attached.values() if device.entry["type"] == "disk")
-        self._disks = {targets[one["path"]]: one for one in disks if one.get("path") in targets}
-        return {name: AttachedDevice(one.entry, _moved(one.parts, targets)) for name, one in attached.items()}
+        self._disks = {targets[device["path"]]: device for device in disks if device.get("path") in targets}
+        return {name: AttachedDevice(device.entry, _moved(device.parts, targets)) for name, device in attached.items()}
 
     def _find_empty_volumes(self, attached: Mapping[str, AttachedDevice], targets: Mapping[str, str]) -> None:
         """Note which volumes are empty, before liblxc creates the mount points of other disks in them."""
@@ -147,7 +147,7 @@ class ApplicationStart:
                 top = PurePosixPath(targets[mount.path])
                 self._empty_volumes.add(str(top))
                 empty_volumes.note_mount_points(
-                    mount.source, [one.relative_to(top) for one in paths if top in one.parents]
+                    mount.source, [path.relative_to(top) for path in paths if top in path.parents]
                 )
 
     def prepare(self, configuration: Configuration) -> Configuration:
@@ -281,8 +281,11 @@ async def _configure_network(
     if live.is_frozen:
         raise DriverError("Cannot change the network of a frozen application. Resume it first")
     # After a failure or a crash, the next update finds that the affected interfaces match no settings.
-    unknown = {name: network.Interface("", one.metric) for name, one in (present | wanted).items()}
-    _save(live.paths.interfaces, unknown | {name: one for name, one in wanted.items() if one == present.get(name)})
+    unknown = {name: network.Interface("", interface.metric) for name, interface in (present | wanted).items()}
+    _save(
+        live.paths.interfaces,
+        unknown | {name: interface for name, interface in wanted.items() if interface == present.get(name)},
+    )
     with trio.move_on_after(scaled_timeout(_SCRIPT_TIMEOUT) + network.DHCP_TIMEOUT * len(wanted)):
         if preparation:  # On its own, so that the DHCP client does not inherit its capabilities.
             await _run_script(live, [preparation], network.PREPARATION_CAPABILITIES)
@@ -310,7 +313,9 @@ def _plan(
         record = find_bridge(view, bridges.get(name, ""))
         if port := ports.get(name):
             record = view.get(NETWORKS, port.network)
-            nic |= {key: one for key, one in (("ipv4.address", port.ipv4), ("ipv6.address", port.ipv6)) if one}
+            nic |= {
+                key: address for key, address in (("ipv4.address", port.ipv4), ("ipv6.address", port.ipv6)) if address
+            }
         config = record.config_for(instance.record.member) if record else None
         yield part.name, network.plan(part, nic, config, metrics[part.name])
 

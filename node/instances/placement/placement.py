@@ -214,7 +214,8 @@ def choose_member(
     if group:
         _check_group(view, workload.project, group)
         retargeted = (
-            replace(one, config=with_target(one.config, GROUP_PREFIX + group)) for one in (workload, *companions)
+            replace(moving, config=with_target(moving.config, GROUP_PREFIX + group))
+            for moving in (workload, *companions)
         )
         workload, *companions = retargeted
     online = {member.number for member in node.members.online()} or {node.member}
@@ -293,7 +294,7 @@ def resolve_target(
         group = target.removeprefix(GROUP_PREFIX)
         return choose_member(view, node, workload, group=group, exclude=exclude, companions=companions)
     number = check_target(view, workload.project, member_db.resolve_target(view, target))
-    workloads = [replace(one, config=with_target(one.config, target)) for one in (workload, *companions)]
+    workloads = [replace(moving, config=with_target(moving.config, target)) for moving in (workload, *companions)]
     if reason := _unsuitable_for_any(view, member_db.get_by_name(view, target), workloads):
         raise Invalid(f"Cannot move the instance: {target} {reason}")
     return number

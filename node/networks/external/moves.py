@@ -85,7 +85,9 @@ async def wait_for_handover(node: Node, seconds: float) -> None:
 
 def _has_left(view: View, member: int) -> bool:
     holdings = (holding_of(view, service.address) for service in services(view))
-    return all(one.member != member and (one.applied or not (one.member or one.target)) for one in holdings)
+    return all(
+        holding.member != member and (holding.applied or not (holding.member or holding.target)) for holding in holdings
+    )
 
 
 async def wait_for_members(node: Node) -> None:

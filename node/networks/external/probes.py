@@ -112,7 +112,11 @@ class Probes:
             state = "answers"
         elif route.gateway in self._verdicts and _Resolution(route.gateway) in self._verdicts:
             state = "resolves" if self._verdicts[_Resolution(route.gateway)] else "silent"
-        broken = (one for one in route.tunnels if not self._verdicts.get(one, one.member not in recorded.unreachable))
+        broken = (
+            tunnel
+            for tunnel in route.tunnels
+            if not self._verdicts.get(tunnel, tunnel.member not in recorded.unreachable)
+        )
         return replace(reach, gateway=state, unreachable=tuple(tunnel.member for tunnel in broken))
 
 

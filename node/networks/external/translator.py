@@ -168,7 +168,9 @@ async def remove_rules(namespace: Namespace, address: str) -> None:
 def _close_connections(removed: set[Translation]) -> None:
     """Forget connections, so that the next packet of each is refused or reaches another backend. Blocks."""
     ports = defaultdict[tuple[str, str, str], list[range]](list)
-    for one in removed:
-        ports[one.protocol, one.listen_address, one.target_address] += parse_port_ranges(one.listen_port)
+    for mapping in removed:
+        ports[mapping.protocol, mapping.listen_address, mapping.target_address] += parse_port_ranges(
+            mapping.listen_port
+        )
     for (protocol, address, target), ranges in ports.items():
         conntrack.delete(protocol, address, chain(*ranges), target)

@@ -14,7 +14,8 @@ SUMMARY = ROOT / "tests/release-summary.md"
 _HEAD = """\
 # The latest release check
 
-[`scripts/release-check`](../doc/development/release-check.md) writes this page, and `scripts/check` reads it. Do not edit it.
+[`scripts/release-check`](../doc/development/release-check.md) writes this page, and `scripts/check` reads it.
+Do not edit it.
 
 A row says nothing about code that is newer than its commit. If the tests of a part ran on several commits, the row
 gives the number of tests for each commit. A command, such as a run of the random workload, counts as one test. The

@@ -120,7 +120,9 @@ async def usage(agent: Agent, measured: Usage) -> Usage:
         swap=state.memory.swap_usage,
         swap_peak=state.memory.swap_usage_peak,
         processes=state.processes,
-        interfaces=[_interface(name, one, peers.get(one.hwaddr, 0)) for name, one in interfaces[:_MAX_ITEMS]],
+        interfaces=[
+            _interface(name, interface, peers.get(interface.hwaddr, 0)) for name, interface in interfaces[:_MAX_ITEMS]
+        ],
     )
 
 
@@ -141,7 +143,10 @@ async def stats(agent: Agent) -> Stats:
         memory={name: metrics.memory[key] for name, key in keys.items() if key in metrics.memory},
         disks={name: DiskCounters(*values(disk)[1:]) for name, disk in _named(metrics.disk) if ":" not in name},
         interfaces={name: InterfaceCounters(*values(nic)[1:]) for name, nic in _named(metrics.network)},
-        file_systems={one.mountpoint: FileSystem(*values(one)[2:]) for _, one in _named(metrics.filesystem)},
+        file_systems={
+            file_system.mountpoint: FileSystem(*values(file_system)[2:])
+            for _, file_system in _named(metrics.filesystem)
+        },
         processes=metrics.procs_total,
         oom_kills=metrics.memory.get("memory_oom_kills"),
     )
