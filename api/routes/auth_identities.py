@@ -199,11 +199,11 @@ async def explain_permission(request: ApiRequest) -> Response:
     return sync(access.Explanation(allowed, reasons))
 
 
-def _find(request: ApiRequest, view: View) -> directory.Entry:
+def _find(request: ApiRequest, view: View) -> directory.KnownIdentity:
     return directory.find(view, request.arguments["method"], request.arguments["name"])
 
 
-def _render(view: View, entry: directory.Entry) -> access.Identity:
+def _render(view: View, entry: directory.KnownIdentity) -> access.Identity:
     record = entry.record
     credentials = view.get(CREDENTIALS, entry.id) if entry.method == PASSWORD else None
     return access.Identity(

@@ -136,7 +136,7 @@ async def discard_diverged(request: ApiRequest) -> Response:
     return empty()
 
 
-def _require_on_volumes(request: ApiRequest, entry: copies.Entry, entitlement: Entitlement) -> None:
+def _require_on_volumes(request: ApiRequest, entry: copies.DivergedGroup, entitlement: Entitlement) -> None:
     """Raise Forbidden unless the client has an entitlement in the project of the diverged custom volumes, if any."""
     if any(volume.kind is Kind.CUSTOM for volume in entry.volumes):
         request.require_feature(VOLUMES_FEATURE, entitlement)

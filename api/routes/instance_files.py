@@ -28,7 +28,7 @@ from lxdnode.drivers.errors import DriverError, with_remedy
 from lxdnode.drivers.instance_type import VIRTUAL_MACHINE
 from lxdnode.drivers.linux import capabilities
 from lxdnode.drivers.linux.blocking_io import close, open_files, thread_limiter
-from lxdnode.drivers.linux.files import RAMFS, TMPFS, Attributes, Entry, Root, Status, file_system_type
+from lxdnode.drivers.linux.files import RAMFS, TMPFS, Attributes, ListedFile, Root, Status, file_system_type
 from lxdnode.drivers.storage.tar_transfer import prepend
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
 from lxdnode.node.instances.driver.handle import InstanceHandle
@@ -128,7 +128,7 @@ async def list_directory(request: ApiRequest) -> Response:
     return sync(Directory([_render_entry(entry) async for entry in Sliced(entries)], total))
 
 
-def _render_entry(entry: Entry) -> DirectoryEntry:
+def _render_entry(entry: ListedFile) -> DirectoryEntry:
     name, target = (os.fsencode(text).decode(errors="replace") for text in (entry.name, entry.target))
     size = entry.status.size if entry.status.type == "file" else None
     rendered = DirectoryEntry(name, entry.status.type, size, None, target, entry.is_directory)

@@ -105,10 +105,10 @@ async def report_problems(request: ApiRequest) -> Response:
     return empty()
 
 
-@_route("GET", quorum.PATH, response=quorum.Stance)
+@_route("GET", quorum.PATH, response=quorum.QuorumState)
 async def show_quorum_stance(request: ApiRequest) -> Response:
     """Get whether this member has quorum, and whether it reports the loss. Works without quorum."""
-    return sync(request.services.notifier.quorum.stance())
+    return sync(request.services.notifier.quorum.state())
 
 
 def _etag(channel: Channel) -> str:

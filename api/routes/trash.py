@@ -25,7 +25,7 @@ from lxdnode.node.records.deletions import Requested
 from lxdnode.node.records.instances import Status
 from lxdnode.node.records.members import settings_of
 from lxdnode.node.records.projects import project_names
-from lxdnode.node.records.trash import TRASH, Entry
+from lxdnode.node.records.trash import TRASH, TrashedObject
 from lxdnode.node.store.tables import Tx, View, in_batches
 
 blueprint = ApiBlueprint("trash", __name__)
@@ -170,7 +170,7 @@ async def _usages(request: ApiRequest, members: set[int]) -> dict[str, Usage]:
     return usages
 
 
-def _render(request: ApiRequest, view: View, id: str, entry: Entry, usage: Usage | None) -> TrashEntry:
+def _render(request: ApiRequest, view: View, id: str, entry: TrashedObject, usage: Usage | None) -> TrashEntry:
     return TrashEntry(
         id=id,
         type=entry.type,

@@ -104,7 +104,7 @@ class Status:
     modified: float = field(default=0.0, compare=False)
 
 
-class Entry(NamedTuple):
+class ListedFile(NamedTuple):
     """A file in a directory, with the `target` of a symlink. `is_directory` is also true for a symlink to one."""
 
     name: str
@@ -191,7 +191,7 @@ class Root:
         with self._at(path, os.O_PATH | os.O_NOFOLLOW) as descriptor:
             return os.readlink("", dir_fd=descriptor)
 
-    def entries(self, path: str, limit: int) -> tuple[list[Entry], int]:
+    def entries(self, path: str, limit: int) -> tuple[list[ListedFile], int]:
         """Return a directory's first entries by name, and the number of all. This follows a final symlink."""
         directory = path.rstrip("/")
         names = self.list(f"{directory}/.")
@@ -199,7 +199,7 @@ class Root:
         for name in sorted(names)[:limit]:
             with suppress(OSError):  # It has just been deleted.
                 status = self.status(f"{directory}/{name}")
-                entry = Entry(name, status, "", status.type == "directory")
+                entry = ListedFile(name, status, "", status.type == "directory")
                 if status.type == "symlink":
                     with suppress(OSError):  # The link is dangling, or leads to a file.
                         entry = entry._replace(target=self.read_link(f"{directory}/{name}"))

@@ -24,7 +24,7 @@ MIN_RANGE_SIZE = 65536
 _NS_GET_USERNS = 0xB701
 
 
-class Entry(msgspec.Struct, frozen=True):
+class IdMapEntry(msgspec.Struct, frozen=True):
     """One range of an ID map, with LXD's field names. Host IDs from `Hostid` map to container IDs from `Nsid`."""
 
     Isuid: bool
@@ -39,8 +39,8 @@ class Entry(msgspec.Struct, frozen=True):
         return [f"{kind} {self.Nsid} {self.Hostid} {self.Maprange}" for kind, on in kinds if on]
 
 
-IdMap = tuple[Entry, ...]
-_MAP = msgspec.json.Decoder(tuple[Entry, ...])
+IdMap = tuple[IdMapEntry, ...]
+_MAP = msgspec.json.Decoder(tuple[IdMapEntry, ...])
 _UNUSED_ID = 65535
 _MAX_ENTRIES = 2 * 340
 """The kernel's limit on ID map entries, for UIDs and GIDs together."""
@@ -55,7 +55,7 @@ class Range:
 
     def full_map(self) -> IdMap:
         """Return an ID map that covers the entire range."""
-        return (Entry(True, False, self.base, 0, self.size), Entry(False, True, self.base, 0, self.size))
+        return (IdMapEntry(True, False, self.base, 0, self.size), IdMapEntry(False, True, self.base, 0, self.size))
 
     def isolated_map(self, base: int, size: int) -> IdMap:
         """Return the ID map of an isolated container that uses `size` host IDs from `base`."""
@@ -146,7 +146,7 @@ def contains_uid(entries: IdMap, uid: int) -> bool:
 _NOBODY = 65534
 _MAX_ID = 2**32 - 2
 """The largest valid ID. The next value is -1, which makes chown leave the owner unchanged."""
-IDENTITY: IdMap = (Entry(True, True, 0, 0, _MAX_ID + 1),)
+IDENTITY: IdMap = (IdMapEntry(True, True, 0, 0, _MAX_ID + 1),)
 """Identity map, for a mount that must count as ID-mapped but shows ownership unchanged."""
 
 
@@ -227,7 +227,7 @@ def between(old: IdMap, new: IdMap) -> IdMap:
             first = max(source.Nsid, target.Nsid)
             end = min(source.Nsid + source.Maprange, target.Nsid + target.Maprange)
             if first < end and _same_kind(source, target):
-                entry = Entry(
+                entry = IdMapEntry(
                     Isuid=source.Isuid and target.Isuid,
                     Isgid=source.Isgid and target.Isgid,
                     Hostid=target.Hostid + first - target.Nsid,
@@ -238,13 +238,13 @@ def between(old: IdMap, new: IdMap) -> IdMap:
     return tuple(entries)
 
 
-def parse_raw(text: str) -> list[Entry]:
+def parse_raw(text: str) -> list[IdMapEntry]:
     """Parse `raw.idmap`, whose lines have the form `both|uid|gid HOST[-END] CONTAINER[-END]`.
 
     Raises:
         ValueError: A line is invalid.
     """
-    entries: list[Entry] = []
+    entries: list[IdMapEntry] = []
     for line in text.splitlines():
         if not line:
             continue
@@ -257,7 +257,9 @@ def parse_raw(text: str) -> list[Entry]:
         if len(host) != len(inside):
             raise ValueError(f"idmap ranges of different sizes {line}")
         both = fields[0] == "both"
-        entries.append(Entry(both or fields[0] == "uid", both or fields[0] == "gid", host[0], inside[0], len(host)))
+        entries.append(
+            IdMapEntry(both or fields[0] == "uid", both or fields[0] == "gid", host[0], inside[0], len(host))
+        )
     return entries
 
 
@@ -268,7 +270,7 @@ def _ids(text: str) -> range:
     return range(int(first), int(last if dash else first) + 1)
 
 
-def insert(entries: IdMap, extra: Iterable[Entry]) -> IdMap:
+def insert(entries: IdMap, extra: Iterable[IdMapEntry]) -> IdMap:
     """Merge `raw.idmap` entries into an ID map, splitting the ranges that they overlap.
 
     Raises:
@@ -289,13 +291,13 @@ def insert(entries: IdMap, extra: Iterable[Entry]) -> IdMap:
     return entries
 
 
-def _same_kind(entry: Entry, other: Entry) -> bool:
+def _same_kind(entry: IdMapEntry, other: IdMapEntry) -> bool:
     return (entry.Isuid and other.Isuid) or (entry.Isgid and other.Isgid)
 
 
-def _subtract(old: Entry, new: Entry) -> Sequence[Entry]:
+def _subtract(old: IdMapEntry, new: IdMapEntry) -> Sequence[IdMapEntry]:
     """Return what remains of `old` after removing the container IDs of `new`, as separate UID and GID entries."""
-    kept: list[Entry] = []
+    kept: list[IdMapEntry] = []
     for uid, gid in ((True, False), (False, True)):
         if not ((old.Isuid and uid) or (old.Isgid and gid)):
             continue
@@ -321,7 +323,7 @@ def of_process(pid: int) -> IdMap:
     """Return the ID map of a process, or the empty map if it uses the host's IDs."""
     maps = ((True, False, "uid_map"), (False, True, "gid_map"))
     idmap = tuple(
-        Entry(is_uid, is_gid, Hostid=host, Nsid=inside, Maprange=size)
+        IdMapEntry(is_uid, is_gid, Hostid=host, Nsid=inside, Maprange=size)
         for is_uid, is_gid, file in maps
         for inside, host, size in (
             map(int, line.split()) for line in Path(f"/proc/{pid}/{file}").read_text().splitlines()
@@ -383,7 +385,7 @@ def supports_idmapped_mount(path: Path) -> bool:
 
 
 def _probe(path: Path) -> bool:
-    with user_namespace((Entry(True, True, 0, 0, 1),)) as namespace, ExitStack() as opened:
+    with user_namespace((IdMapEntry(True, True, 0, 0, 1),)) as namespace, ExitStack() as opened:
         try:
             opened.callback(os.close, tree := mount_api.open_tree(path))
             mount_api.set_idmap(tree, namespace)

@@ -36,7 +36,7 @@ class Holder(NamedTuple):
 
     name: str
     groups: list[str]
-    entry: directory.Entry | None = None
+    entry: directory.KnownIdentity | None = None
 
 
 class Grant(NamedTuple):
@@ -64,7 +64,7 @@ def find_holder(view: View, identity: str, provider_group: str) -> Holder:
     return Holder(provider_group, (view.get(PROVIDER_GROUPS, provider_group) or ProviderGroup()).groups)
 
 
-def _holder_of(entry: directory.Entry) -> Holder:
+def _holder_of(entry: directory.KnownIdentity) -> Holder:
     return Holder(entry.record.email or entry.name or entry.id[:12], entry.record.groups, entry)
 
 

@@ -21,7 +21,7 @@ METHODS = {OIDC: IdentityKind.OIDC, PASSWORD: IdentityKind.PASSWORD, TLS: Identi
 FINE_GRAINED = "Client certificate"
 
 
-class Entry(NamedTuple):
+class KnownIdentity(NamedTuple):
     """An identity. One with the method `tls` has a `certificate` or, while it is pending, a `token`."""
 
     method: str
@@ -64,28 +64,28 @@ def check_method(method: str) -> None:
         raise Invalid(f'Invalid authentication method "{method}": use "{OIDC}", "{PASSWORD}" or "{TLS}"')
 
 
-def get(view: View, method: str, id: str) -> Entry | None:
+def get(view: View, method: str, id: str) -> KnownIdentity | None:
     """Return the identity with this ID, or None."""
     record = view.get(IDENTITIES, id, method)
     if method == OIDC and record and not is_email_trusted(view, record):
         record = msgspec.structs.replace(record, email="")
     if method != TLS:
-        return Entry(method, id, record.name or display_name(record), record) if record else None
+        return KnownIdentity(method, id, record.name or display_name(record), record) if record else None
     if certificate := view.get(CERTIFICATES, id):
-        return Entry(TLS, id, certificate.name, record or IdentityRecord(), certificate)
+        return KnownIdentity(TLS, id, certificate.name, record or IdentityRecord(), certificate)
     token = view.get(TOKENS, id)
     if token is None or token.groups is None or 0 < token.expires_at <= time.time():
         return None
-    return Entry(TLS, id, token.name, IdentityRecord(groups=token.groups), token=token)
+    return KnownIdentity(TLS, id, token.name, IdentityRecord(groups=token.groups), token=token)
 
 
-def entry_of(view: View, identity: Identity | None) -> Entry | None:
+def entry_of(view: View, identity: Identity | None) -> KnownIdentity | None:
     """Return the entry of an authenticated client, or None for one that has none, such as a user of the Unix socket."""
     method = next((method for method, kind in METHODS.items() if identity and identity.kind is kind), None)
     return get(view, method, identity.name) if identity and method else None
 
 
-def list_all(view: View, method: str = "") -> Iterator[Entry]:
+def list_all(view: View, method: str = "") -> Iterator[KnownIdentity]:
     """Yield all identities, or those of one authentication method."""
     people = ((own, IDENTITIES.name, own) for own in (OIDC, PASSWORD))
     for own, table, group in (*people, (TLS, CERTIFICATES.name, ""), (TLS, TOKENS.name, "")):
@@ -93,8 +93,8 @@ def list_all(view: View, method: str = "") -> Iterator[Entry]:
             yield from filter(None, (get(view, own, id) for id in sorted(view.raw_records(table, group))))
 
 
-def find(view: View, method: str, name: str) -> Entry:
-    """Return the identity that has `name` as its ID or its `Entry.trusted_name`.
+def find(view: View, method: str, name: str) -> KnownIdentity:
+    """Return the identity that has `name` as its ID or its `KnownIdentity.trusted_name`.
 
     Raises:
         NotFound: There is none.
@@ -113,7 +113,7 @@ def find(view: View, method: str, name: str) -> Entry:
     return matches[0]
 
 
-def update(tx: Tx, entry: Entry, groups: list[str], *, blocked: bool) -> None:
+def update(tx: Tx, entry: KnownIdentity, groups: list[str], *, blocked: bool) -> None:
     """Set the IDs of an identity's groups, and whether it is blocked. Raises Invalid if that would have no effect."""
     record = msgspec.structs.replace(entry.record, groups=groups, blocked=blocked)
     if record == entry.record:

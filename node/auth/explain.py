@@ -40,7 +40,7 @@ def explain(view: View, identity: Identity | None, entity: Entity, entitlement: 
     return True, sufficient or [text for text, _one in sources]
 
 
-def _why_untrusted(entry: directory.Entry | None) -> str:
+def _why_untrusted(entry: directory.KnownIdentity | None) -> str:
     if entry is None:
         return "The identity is no longer trusted."
     if entry.record.blocked:
@@ -52,7 +52,7 @@ def _why_untrusted(entry: directory.Entry | None) -> str:
     return f"The identity comes from {entry.record.issuer}, which is not the provider in oidc.issuer."
 
 
-def _certificate_sources(view: View, entry: directory.Entry) -> Iterator[tuple[str, Grants]]:
+def _certificate_sources(view: View, entry: directory.KnownIdentity) -> Iterator[tuple[str, Grants]]:
     if entry.certificate and not entry.certificate.restricted:
         yield "The certificate is not restricted, so it has full access.", ADMIN
     elif entry.certificate:
@@ -61,7 +61,7 @@ def _certificate_sources(view: View, entry: directory.Entry) -> Iterator[tuple[s
             yield text, entitlements.operator_of(frozenset({name}))
 
 
-def _sources(view: View, entry: directory.Entry) -> Iterator[tuple[str, Grants]]:
+def _sources(view: View, entry: directory.KnownIdentity) -> Iterator[tuple[str, Grants]]:
     """Yield each origin of an identity's access as a sentence, with what it grants."""
     yield from _certificate_sources(view, entry)
     for id, group in groups.effective_groups(view, entry.record).items():
@@ -71,7 +71,7 @@ def _sources(view: View, entry: directory.Entry) -> Iterator[tuple[str, Grants]]
             yield text, groups.permission_grants(view, [permission])
 
 
-def _memberships(view: View, entry: directory.Entry) -> Iterator[str]:
+def _memberships(view: View, entry: directory.KnownIdentity) -> Iterator[str]:
     yield from (text for text, _grants in _certificate_sources(view, entry))
     effective = groups.effective_groups(view, entry.record)
     yield from (_membership(view, entry.record, id, group.name) for id, group in effective.items())

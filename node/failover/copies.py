@@ -84,7 +84,7 @@ class Part:
 
 
 @dataclass(frozen=True)
-class Entry:
+class DivergedGroup:
     """What one failover has left of a group in a project. Users see, open and discard it as a whole."""
 
     member: int
@@ -122,7 +122,7 @@ def is_shown(record: Divergence, *, is_kept: bool) -> bool:
     return bool(record.volumes) and not is_given_up and (is_kept or record.transfer == "partial")
 
 
-def listed(view: View) -> list[Entry]:
+def listed(view: View) -> list[DivergedGroup]:
     """Return the diverged data that users see, oldest first."""
     grouped = dict[tuple[int, str, str], list[Part]]()
     for part in sorted(all_parts(view), key=lambda part: (part.record.suffix, part.record.name)):
@@ -130,13 +130,13 @@ def listed(view: View) -> list[Entry]:
             name = part.record.group_name or db.opened_name(part.record)
             grouped.setdefault((part.member, part.project, name), []).append(part)
     return [
-        Entry(member, project, name, tuple(parts))
+        DivergedGroup(member, project, name, tuple(parts))
         for (member, project, name), parts in grouped.items()
         if any(is_shown(part.record, is_kept=part.is_kept) for part in parts)
     ]
 
 
-def find(view: View, project: str, name: str) -> Entry:
+def find(view: View, project: str, name: str) -> DivergedGroup:
     """Return a project's diverged data by name, or raise NotFound."""
     for entry in listed(view):
         if (entry.project, entry.name) == (project, name):
@@ -144,7 +144,7 @@ def find(view: View, project: str, name: str) -> Entry:
     raise NotFound(f'Diverged data "{name}" not found. See {command("diverged list", project)}')
 
 
-def describe(view: View, entry: Entry, members: Members) -> DataCopy:
+def describe(view: View, entry: DivergedGroup, members: Members) -> DataCopy:
     """Return diverged data as the API shows it."""
     records = [part.record for part in entry.parts]
     since = min(record.since for record in records)
@@ -177,7 +177,7 @@ def custom_name(volume: VolumeRef, divergence: Divergence) -> str:
     return stored(volume, divergence).name.removeprefix(volume_prefix(project))
 
 
-def unavailable(view: View, entry: Entry, members: Members) -> str:
+def unavailable(view: View, entry: DivergedGroup, members: Members) -> str:
     """Return why diverged data can be neither opened nor started at the moment, or ""."""
     if entry.member not in members.reachable():
         return f"{name_of(view, entry.member)} is offline"
@@ -195,9 +195,9 @@ def command(subcommand: str, project: str, *arguments: str) -> str:
     return f'"{line}"'
 
 
-def _of_instance(view: View, id: str) -> Sequence[Entry]:
-    def index() -> dict[str, list[Entry]]:  # The status of all instances would otherwise be quadratic.
-        by_instance = dict[str, list[Entry]]()
+def _of_instance(view: View, id: str) -> Sequence[DivergedGroup]:
+    def index() -> dict[str, list[DivergedGroup]]:  # The status of all instances would otherwise be quadratic.
+        by_instance = dict[str, list[DivergedGroup]]()
         for entry in listed(view):
             for part in entry.parts:
                 by_instance.setdefault(part.record.container, []).append(entry)
@@ -264,7 +264,7 @@ def _candidates(view: View, instance: Expanded, members: Members) -> list[tuple[
     return sorted(candidates, key=lambda candidate: candidate[2].until, reverse=True)
 
 
-def _with_data_of(view: View, instance: Expanded) -> list[tuple[Entry, Part]]:
+def _with_data_of(view: View, instance: Expanded) -> list[tuple[DivergedGroup, Part]]:
     """Return the diverged data on other members that has an instance's root volume, or else its first local one."""
     volumes = replica_db.replicated_ids(view, [instance])[:1]
     keys = {copy.key for id in volumes for copy in copies_of(view, id) if copy.member != instance.record.member}
@@ -371,7 +371,7 @@ def record_kept(
                 set_replica(tx, id, member, replica, state="spare")
 
 
-def claim(tx: Tx, project: str, name: str) -> Entry:
+def claim(tx: Tx, project: str, name: str) -> DivergedGroup:
     """Return diverged data that the transaction is going to open or discard.
 
     Raises:
@@ -388,7 +388,7 @@ def claim(tx: Tx, project: str, name: str) -> Entry:
     return entry
 
 
-def discard(tx: Tx, entry: Entry) -> None:
+def discard(tx: Tx, entry: DivergedGroup) -> None:
     """Have claimed diverged data deleted by its member, as soon as that is online."""
     for part in entry.parts:
         tx.put(part.table, part.key, msgspec.structs.replace(part.record, is_discarded=True), str(entry.member))

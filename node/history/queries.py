@@ -89,7 +89,7 @@ class RecordChange(msgspec.Struct, frozen=True):
     after: Any
 
 
-class Entry(msgspec.Struct, frozen=True):
+class HistoryItem(msgspec.Struct, frozen=True):
     """One committed transaction in the history, with the records it wrote and the lifecycle events it emitted.
 
     `index` is its Raft log index, and `place` is its position among the transactions at that index. `at` is an RFC 3339
@@ -120,7 +120,7 @@ class QueryResult(msgspec.Struct, frozen=True):
     `members` has the names of the cluster's members by the IDs that the entries use.
     """
 
-    entries: list[Entry]
+    entries: list[HistoryItem]
     gaps: list[tuple[int, int]]
     members: dict[str, str] = {}
 
@@ -136,7 +136,7 @@ class HistoryQuery:
         until_at: Latest Unix time, inclusive.
         forward: Return the first `limit` entries, never splitting a log index, instead of the last `limit`.
         ids: IDs that the name of `object` currently refers to.
-        has_steps: Include the entries with `Entry.is_step`.
+        has_steps: Include the entries with `HistoryItem.is_step`.
     """
 
     since: int = 0
@@ -261,9 +261,9 @@ def find_transaction(disk: Disk, id: str) -> tuple[Transaction, tuple[bytes | No
     return next(islice(entry.transactions(), place, None), None) if entry and entry.index == index else None
 
 
-def _first(segments: Iterable[list[Chunk]], query: HistoryQuery) -> list[Entry]:
+def _first(segments: Iterable[list[Chunk]], query: HistoryQuery) -> list[HistoryItem]:
     """Return the oldest matching history entries. `segments` must be ordered oldest first."""
-    matches: list[Entry] = []
+    matches: list[HistoryItem] = []
     for chunks in segments:
         for entry in _candidates(chunks, query):
             matches += _rows(entry, query)
@@ -272,9 +272,9 @@ def _first(segments: Iterable[list[Chunk]], query: HistoryQuery) -> list[Entry]:
     return matches
 
 
-def _last(segments: Iterable[list[Chunk]], query: HistoryQuery) -> list[Entry]:
+def _last(segments: Iterable[list[Chunk]], query: HistoryQuery) -> list[HistoryItem]:
     """Return the newest matching history entries in chronological order. `segments` must be ordered newest first."""
-    matches = deque[Entry]()
+    matches = deque[HistoryItem]()
     for chunks in segments:
         for entry in reversed(list(_candidates(chunks, query))):
             matches.extendleft(reversed(_rows(entry, query)))
@@ -292,7 +292,7 @@ def _candidates(chunks: Iterable[Chunk], query: HistoryQuery) -> Iterator[Histor
                 yield entry
 
 
-def _rows(entry: HistoryEntry, query: HistoryQuery) -> list[Entry]:
+def _rows(entry: HistoryEntry, query: HistoryQuery) -> list[HistoryItem]:
     return [
         render(entry.index, position, transaction, before)
         for position, (transaction, before) in enumerate(entry.transactions())
@@ -375,9 +375,9 @@ def _key(write: Any) -> str:
     return f"{write.table}/{write.group}/{write.name}"
 
 
-def render(index: int, position: int, transaction: Transaction, before: Sequence[bytes | None]) -> Entry:
+def render(index: int, position: int, transaction: Transaction, before: Sequence[bytes | None]) -> HistoryItem:
     """Render a committed transaction as a history entry."""
-    return Entry(
+    return HistoryItem(
         f"{index}.{position}" if position else str(index),
         index,
         position,

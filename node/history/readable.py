@@ -7,7 +7,7 @@ from urllib.parse import unquote
 import msgspec
 
 from lxdnode.node.history.edits import describe, name_of
-from lxdnode.node.history.queries import Entry, RecordChange
+from lxdnode.node.history.queries import HistoryItem, RecordChange
 from lxdnode.node.records.auth import CREDENTIALS, GROUPS, IDENTITIES, LOGINS, OIDC, PASSWORD
 from lxdnode.node.records.certificates import CERTIFICATES, JOIN_TOKENS, TOKENS
 from lxdnode.node.records.instances import BACKUPS, INSTANCE_ALIASES, INSTANCES, SNAPSHOTS, STATUS
@@ -44,7 +44,7 @@ _SENTENCES = {
 _REQUEST = re.compile(r"(POST|PUT|PATCH|DELETE) /")
 
 
-def rewrite(view: View, entry: Entry) -> Entry:
+def rewrite(view: View, entry: HistoryItem) -> HistoryItem:
     """Return an entry in its readable form. Objects that have been deleted since may keep their IDs."""
     changes = [change for change in entry.changes if not change.key.startswith(_INDEXES)]
     revert = _REVERT.search(entry.request)
@@ -58,7 +58,7 @@ def rewrite(view: View, entry: Entry) -> Entry:
     )
 
 
-def _summary(view: View, entry: Entry, changes: list[RecordChange]) -> str:
+def _summary(view: View, entry: HistoryItem, changes: list[RecordChange]) -> str:
     subject = next(filter(None, (_subject(view, change) for change in changes)), "")
     if entry.revertible:
         return f"Updated {subject}"

@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from lxdnode.drivers.linux.idmap import Entry, IdMap
+from lxdnode.drivers.linux.idmap import IdMap, IdMapEntry
 from lxdnode.drivers.storage.stream_format import Subvolume
 from lxdnode.node.errors import NodeError
 from lxdnode.node.migration_protocol import protobuf
@@ -172,7 +172,7 @@ def decode_header(data: bytes) -> Header:
     """
     message = _parse("MigrationHeader", data)
     idmap = tuple(
-        Entry(entry.isuid, entry.isgid, Hostid=entry.hostid, Nsid=entry.nsid, Maprange=entry.maprange)
+        IdMapEntry(entry.isuid, entry.isgid, Hostid=entry.hostid, Nsid=entry.nsid, Maprange=entry.maprange)
         for entry in message.idmap
     )
     return Header(

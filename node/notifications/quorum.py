@@ -29,7 +29,7 @@ _ASK_TIMEOUT = 5.0
 _ASK_INTERVAL = 5.0
 
 
-class Stance(msgspec.Struct):
+class QuorumState(msgspec.Struct):
     """What a member knows about the quorum.
 
     Attributes:
@@ -61,15 +61,17 @@ class QuorumReporter:
             ledger = None
         self.dispatcher = Dispatcher(node, sender, ledger or Ledger(), partial(file.put, _KIND, _NAME))
 
-    def stance(self) -> Stance:
+    def state(self) -> QuorumState:
         """Return this member's answer to the others."""
         node = self._node
         can_speak = channels.exist(node.store.view()) and not node.store.exclusion_reason
-        return Stance(node.log.status().has_quorum, can_speak and bool(self.dispatcher.ledger.open_keys(0)), can_speak)
+        return QuorumState(
+            node.log.status().has_quorum, can_speak and bool(self.dispatcher.ledger.open_keys(0)), can_speak
+        )
 
     async def check(self) -> None:
         """Compare the quorum with what has been reported. Call this about once a second."""
-        own = self.stance()
+        own = self.state()
         if own.has_quorum:
             self._ask_at = None
             if own.is_speaking:
@@ -79,21 +81,21 @@ class QuorumReporter:
         elif own.can_speak and not own.is_speaking and trio.current_time() >= self._ask_at:
             others = await self._ask_others()
             self._ask_at = trio.current_time() + _ASK_INTERVAL
-            if not self.stance().has_quorum and not any(self._takes_precedence(*other) for other in others.items()):
+            if not self.state().has_quorum and not any(self._takes_precedence(*other) for other in others.items()):
                 self._record([await self._problem({self._node.member, *others})])
 
-    def _takes_precedence(self, member: int, stance: Stance) -> bool:
+    def _takes_precedence(self, member: int, state: QuorumState) -> bool:
         # If another member has quorum, only this one is cut off, and the leader reports that.
-        return stance.has_quorum or stance.is_speaking or (stance.can_speak and member < self._node.member)
+        return state.has_quorum or state.is_speaking or (state.can_speak and member < self._node.member)
 
-    async def _ask_others(self) -> dict[int, Stance]:
-        """Return the stances of the members that respond. Without a leader, no heartbeats say which these are."""
-        stances: dict[int, Stance] = {}
+    async def _ask_others(self) -> dict[int, QuorumState]:
+        """Return the states of the members that respond. Without a leader, no heartbeats say which these are."""
+        states: dict[int, QuorumState] = {}
 
         async def ask(member: int) -> None:
             try:
                 response = await self._node.peers.request(member, "GET", PATH)
-                stances[member] = msgspec.convert(response.metadata(), Stance)
+                states[member] = msgspec.convert(response.metadata(), QuorumState)
             except NodeError as error:
                 logger.debug("no response from a member", member=member, error=str(error))
 
@@ -102,7 +104,7 @@ class QuorumReporter:
                 for member in members(self._node.store.view()):
                     if member.number != self._node.member:
                         nursery.start_soon(ask, member.number)
-        return stances
+        return states
 
     async def _problem(self, reached: set[int]) -> Problem:
         view = self._node.store.view()

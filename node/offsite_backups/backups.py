@@ -36,7 +36,7 @@ from lxdnode.node.offsite_backups.manifest import (
     FILES_PART,
     MANIFEST_PART,
     PARTIAL_PART,
-    Entry,
+    ListedBackup,
     Manifest,
     SavedCluster,
     SavedImage,
@@ -155,7 +155,7 @@ class Backups:
             point_of_no_return()
             listed = msgspec.structs.replace(series, backup=Outcome(), test=Outcome())
             await self._complete(
-                session, subject, captured.manifest, Entry(self._jobs.cluster, listed, backup, [*summaries])
+                session, subject, captured.manifest, ListedBackup(self._jobs.cluster, listed, backup, [*summaries])
             )
             await self._node.store.transact_until_committed(
                 partial(catalog.add, series=series, backup=backup),
@@ -268,7 +268,7 @@ class Backups:
                 progress=partial(_show_progress, session),
             )
 
-    async def _complete(self, session: Session, subject: Subject, saved: Manifest, entry: Entry) -> None:
+    async def _complete(self, session: Session, subject: Subject, saved: Manifest, entry: ListedBackup) -> None:
         """Save the manifest, which makes the backup count."""
         if len(tag := manifest.entry_tag(entry)) > 100_000:
             raise Invalid(

@@ -23,7 +23,7 @@ from lxdnode.node.errors import (
 from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.offsite_backups import manifest, retention
 from lxdnode.node.offsite_backups.jobs import Session
-from lxdnode.node.offsite_backups.manifest import Entry
+from lxdnode.node.offsite_backups.manifest import ListedBackup
 from lxdnode.node.offsite_backups.targets import all_series, delete_series, state_of
 from lxdnode.node.operations.cancellation import OperationCancelled, interruptible
 from lxdnode.node.records.images import IMAGES, image_group
@@ -282,7 +282,7 @@ def subject_exists(view: View, series: Series) -> bool:
     return True
 
 
-def as_local(entry: Entry, target: str, cluster: str) -> Series:
+def as_local(entry: ListedBackup, target: str, cluster: str) -> Series:
     """Return the series to which an entry of the target with an ID belongs in the cluster with an ID."""
     if entry.cluster == cluster:
         return msgspec.structs.replace(entry.series, target=target)

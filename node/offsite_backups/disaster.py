@@ -17,7 +17,7 @@ from lxdnode.node.errors import Invalid, NotFound
 from lxdnode.node.members import db as member_db
 from lxdnode.node.offsite_backups import manifest
 from lxdnode.node.offsite_backups.jobs import Jobs, naming
-from lxdnode.node.offsite_backups.manifest import DATABASE_TREE, FILES_PART, Entry, SavedBackup, SavedCluster
+from lxdnode.node.offsite_backups.manifest import DATABASE_TREE, FILES_PART, ListedBackup, SavedBackup, SavedCluster
 from lxdnode.node.offsite_backups.recovery_plan import Plan, Planner
 from lxdnode.node.records.instances import INSTANCES
 from lxdnode.node.records.members import is_witness
@@ -122,7 +122,7 @@ def _check_empty(view: View) -> None:
         )
 
 
-def _configuration(entries: Sequence[Entry], id: str) -> Entry:
+def _configuration(entries: Sequence[ListedBackup], id: str) -> ListedBackup:
     """Return the backup of the database with an ID, or the newest one."""
     for entry in reversed(entries):
         if entry.series.kind == "configuration" and id in ("", entry.backup.id):
@@ -134,7 +134,7 @@ def _configuration(entries: Sequence[Entry], id: str) -> Entry:
 
 
 def _map_members(
-    view: View, saved: SavedCluster, entries: Iterable[Entry], chosen: Mapping[str, str]
+    view: View, saved: SavedCluster, entries: Iterable[ListedBackup], chosen: Mapping[str, str]
 ) -> dict[str, str]:
     """Map whole members, so that instances stay with the volumes that they share."""
     present = sorted(member.name for member in member_db.members(view) if not is_witness(view, member.number))

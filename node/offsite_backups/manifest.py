@@ -216,7 +216,7 @@ def _place(disk: Mapping[str, str]) -> tuple[str, str]:
     return disk["pool"], volume_name(disk)
 
 
-class Entry(msgspec.Struct):
+class ListedBackup(msgspec.Struct):
     """A complete backup as the repository lists it.
 
     Attributes:
@@ -245,7 +245,7 @@ def disk_part(tree: str) -> str:
     return f"disk-{tree}"
 
 
-def entry_tag(entry: Entry) -> str:
+def entry_tag(entry: ListedBackup) -> str:
     """Return the tag that a manifest's snapshot has."""
     return "entry=" + base64.urlsafe_b64encode(msgspec.json.encode(entry)).decode()
 
@@ -255,16 +255,16 @@ def tag_of(snapshot: Snapshot, name: str) -> str:
     return next((tag.partition("=")[2] for tag in snapshot.tags if tag.startswith(f"{name}=")), "")
 
 
-def entries(snapshots: Sequence[Snapshot]) -> list[Entry]:
+def entries(snapshots: Sequence[Snapshot]) -> list[ListedBackup]:
     """Return the `listings` of the complete backups among a repository's snapshots, oldest first."""
     present = {(tag_of(snapshot, "backup"), tag_of(snapshot, "part")) for snapshot in snapshots}
     found = {}
     for snapshot in snapshots:
         with suppress(ValueError):
-            entry = msgspec.json.decode(base64.urlsafe_b64decode(tag_of(snapshot, "entry")), type=Entry)
+            entry = msgspec.json.decode(base64.urlsafe_b64decode(tag_of(snapshot, "entry")), type=ListedBackup)
             if all((entry.backup.id, part) in present for part in entry.parts):
                 for series, backup in listings(entry.series, entry.backup):
-                    found[backup.id] = Entry(entry.cluster, series, backup, entry.parts)
+                    found[backup.id] = ListedBackup(entry.cluster, series, backup, entry.parts)
     return sorted(found.values(), key=lambda entry: entry.backup.order)
 
 

@@ -9,7 +9,7 @@ from lxdnode.drivers.storage.base import ContentType
 from lxdnode.drivers.storage.keys import IDMAP_KEYS
 from lxdnode.node.images import db as image_db
 from lxdnode.node.members import db as member_db
-from lxdnode.node.offsite_backups.manifest import Entry, SavedCluster, SavedObject, SavedPool
+from lxdnode.node.offsite_backups.manifest import ListedBackup, SavedCluster, SavedObject, SavedPool
 from lxdnode.node.records.instances import INSTANCES
 from lxdnode.node.records.offsite_backups import Backup, Kind, stored_id
 from lxdnode.node.storage import volumes_db
@@ -77,7 +77,7 @@ class _Choice:
     """An object as it was last known, and its newest backup, in which it has the ID `saved_id`."""
 
     object: SavedObject
-    entry: Entry
+    entry: ListedBackup
     saved_id: str
 
 
@@ -103,7 +103,7 @@ class Planner:
         self._newest_of_stacks: dict[tuple[str, str], Backup] = {}
         """The newest backup of each stack, by (project, name)."""
 
-    def plan(self, entries: Sequence[Entry]) -> Plan:
+    def plan(self, entries: Sequence[ListedBackup]) -> Plan:
         """Return the plan for a cluster's complete backups, which are ordered oldest first."""
         choices, lost = self._choose(entries)
         choices.sort(key=lambda choice: choice.entry.backup.order, reverse=True)
@@ -129,7 +129,7 @@ class Planner:
             lost=[f"{saved.kind} {saved.project}/{saved.name}" for saved in lost if not saved.excluded],
         )
 
-    def _choose(self, entries: Sequence[Entry]) -> tuple[list[_Choice], list[SavedObject]]:
+    def _choose(self, entries: Sequence[ListedBackup]) -> tuple[list[_Choice], list[SavedObject]]:
         """Return the objects that have a backup, and those that have none."""
         known = {_identity(saved): saved for saved in self._saved.objects}
         newest = {
@@ -226,7 +226,7 @@ class Planner:
         return volumes_db.find(self._view, volume.project, {"pool": volume.pool, "source": name}, number) is not None
 
 
-def _objects_in(entry: Entry) -> Iterator[SavedObject]:
+def _objects_in(entry: ListedBackup) -> Iterator[SavedObject]:
     series = entry.series
     if series.kind in ("instance", "image"):
         yield SavedObject(series.kind, series.subject, series.project, series.name)

@@ -1,6 +1,7 @@
 """The file in which a member keeps the outcomes of its operations across restarts (doc/operations.md, "Results").
 
-Each line is an `Entry`, and the last line for an ID counts. No operation waits for its line, and lines are not synced:
+Each line is a `JournalEntry`, and the last line for an ID counts.
+No operation waits for its line, and lines are not synced:
 a missing line only makes an outcome unknown. The file is read on demand, and so costs neither memory nor startup time.
 """
 
@@ -37,7 +38,7 @@ _URL_SECRETS = re.compile(r"(?<=://)[^\s/@]+(?=@)|(?<=[\w/]\?)[^\s\"']+|(?<=secr
 _open_private = partial(os.open, mode=0o600)
 
 
-class Entry(msgspec.Struct):
+class JournalEntry(msgspec.Struct):
     """The last known state of an operation.
 
     Attributes:
@@ -73,7 +74,9 @@ class Journal:
         if len(self._unwritten) >= _MAX_UNWRITTEN:
             return
         stored = _without_secrets(operation)
-        entry = Entry(operation["id"], time.time(), is_listed, project, self._project_id(project), author, stored)
+        entry = JournalEntry(
+            operation["id"], time.time(), is_listed, project, self._project_id(project), author, stored
+        )
         with suppress(UnicodeEncodeError):  # The API cannot return such an operation either.
             self._unwritten.append(msgspec.json.encode(entry))
 
@@ -102,16 +105,16 @@ class Journal:
                 logger.warning("cannot save the outcomes of operations", path=str(self._path), error=str(error))
             self.error = error_message(error, str(self._path))
 
-    async def find(self, id: str) -> Entry | None:
+    async def find(self, id: str) -> JournalEntry | None:
         """Return the entry of an operation, or None."""
         entry = (await compute(self._read, id.encode())).get(id)
         return self._check_projects([entry])[0] if entry else None
 
-    async def listed(self) -> list[Entry]:
+    async def listed(self) -> list[JournalEntry]:
         """Return the entries of the long and the failed operations."""
         return self._check_projects(list((await compute(self._read, b'"is_listed":true')).values()))
 
-    def _check_projects(self, entries: list[Entry]) -> list[Entry]:
+    def _check_projects(self, entries: list[JournalEntry]) -> list[JournalEntry]:
         """Keep the entries of a deleted project from the clients of a new one that has its name."""
         ids = {name: self._project_id(name) for name in {entry.project for entry in entries}}
         for entry in entries:
@@ -119,7 +122,7 @@ class Journal:
                 entry.project = ""
         return entries
 
-    def _read(self, text: bytes) -> dict[str, Entry]:
+    def _read(self, text: bytes) -> dict[str, JournalEntry]:
         """Return by ID the entries whose lines contain `text`, which is much faster to check than to decode them."""
         unwritten = self._unwritten.copy()  # First, because a line leaves the queue after it is in the file.
         lines = (line for source in (self._lines(), unwritten) for line in source if text in line)
@@ -153,12 +156,12 @@ class Journal:
             temporary.unlink(missing_ok=True)
 
 
-def _decode(lines: Iterable[bytes]) -> Iterator[tuple[Entry, bytes]]:
+def _decode(lines: Iterable[bytes]) -> Iterator[tuple[JournalEntry, bytes]]:
     """Yield (entry, line) for the lines that are neither damaged nor expired."""
     oldest = time.time() - RETENTION
     for line in lines:
         with suppress(msgspec.DecodeError, UnicodeDecodeError):
-            if (entry := msgspec.json.decode(line, type=Entry)).at > oldest:
+            if (entry := msgspec.json.decode(line, type=JournalEntry)).at > oldest:
                 yield entry, line
 
 

@@ -27,7 +27,7 @@ from lxdnode.node.errors import (
 from lxdnode.node.http.operation_websockets import OperationWebsockets, new_secret
 from lxdnode.node.machinery import budgets
 from lxdnode.node.operations import cancellation
-from lxdnode.node.operations.journal import Entry, Journal
+from lxdnode.node.operations.journal import Journal, JournalEntry
 from lxdnode.node.operations.turns import Turns, is_client_restricted
 from lxdnode.node.records import lifecycle_events
 from lxdnode.node.records.members import STANDALONE
@@ -492,11 +492,11 @@ class Operations:
     def __contains__(self, id: str) -> bool:
         return id in self._known or id in self._results
 
-    async def recorded(self, id: str) -> Entry | None:
+    async def recorded(self, id: str) -> JournalEntry | None:
         """Return the journal's entry for an operation that `get` no longer finds, or None."""
         return await self.journal.find(id) if parse_id(id) else None
 
-    async def history(self) -> list[Entry]:
+    async def history(self) -> list[JournalEntry]:
         """Return last week's long and failed operations, except those that `all` returns before or after the call."""
         current = set(self._known)
         return [

@@ -44,7 +44,7 @@ from lxdnode.node.records.storage import (
     to_driver_snapshot,
     volume_prefix,
 )
-from lxdnode.node.records.trash import CONTENTS, TRASH, Contents, Entry
+from lxdnode.node.records.trash import CONTENTS, TRASH, Contents, TrashedObject
 from lxdnode.node.settings.keys import TRASH_RETENTION
 from lxdnode.node.settings.settings import value_of
 from lxdnode.node.store.tables import Table, Tx, View, in_batches
@@ -60,42 +60,42 @@ _NAME_PREFIX = "trash-"
 # Queries
 
 
-def project_name(view: View, entry: Entry) -> str:
+def project_name(view: View, entry: TrashedObject) -> str:
     """Return the current name of an entry's project, or "" if that was deleted."""
     return next(iter(names_of_ids(view, [entry.project])), "")
 
 
-def pool_name(view: View, entry: Entry) -> str:
+def pool_name(view: View, entry: TrashedObject) -> str:
     """Return the name of an entry's pool, or "" if that was deleted."""
     pool = view.get(POOLS, entry.pool)
     return pool.name if pool and pool.phase != "deleting" else ""
 
 
-def due_time(view: View, entry: Entry) -> float:
+def due_time(view: View, entry: TrashedObject) -> float:
     """Return the Unix time from which an entry's data is to be deleted. It goes with its project or pool."""
     if entry.in_transit:
         return math.inf
     return entry.expires_at if not entry.is_discarded and project_name(view, entry) and pool_name(view, entry) else 0
 
 
-def is_restorable(view: View, entry: Entry) -> bool:
+def is_restorable(view: View, entry: TrashedObject) -> bool:
     """Return whether clients see an entry."""
     return not entry.in_transit and due_time(view, entry) > time.time()
 
 
-def in_project(view: View, project: str) -> Iterator[tuple[str, Entry]]:
+def in_project(view: View, project: str) -> Iterator[tuple[str, TrashedObject]]:
     """Yield (ID, record) for all of a project's entries, without reading those of others."""
     ids = view.users(TRASH.reference(project_id(view, project) or ""))
     return ((id, entry) for id in ids if (entry := view.get(TRASH, id)))
 
 
-def restorable(view: View, project: str) -> list[tuple[str, Entry]]:
+def restorable(view: View, project: str) -> list[tuple[str, TrashedObject]]:
     """Return (ID, record) for the entries that clients see in a project, newest first."""
     entries = (pair for pair in in_project(view, project) if is_restorable(view, pair[1]))
     return sorted(entries, key=lambda pair: -pair[1].deleted_at)
 
 
-def get(view: View, project: str, id: str) -> tuple[Entry, Contents]:
+def get(view: View, project: str, id: str) -> tuple[TrashedObject, Contents]:
     """Return a restorable entry of a project, or raise NotFound."""
     entry = view.get(TRASH, id)
     if entry is None or entry.project != project_id(view, project) or not is_restorable(view, entry):
@@ -107,12 +107,12 @@ def _not_found() -> NotFound:
     return NotFound('Trash entry not found: it may have expired or been restored. See "lxd-node trash list"')
 
 
-def on_member(view: View, member: int) -> list[tuple[str, Entry]]:
+def on_member(view: View, member: int) -> list[tuple[str, TrashedObject]]:
     """Return (ID, record) for all of a member's entries."""
     return [(id, entry) for id, entry in view.all(TRASH) if entry.member == member]
 
 
-def keeping(view: View, id: str) -> Entry | None:
+def keeping(view: View, id: str) -> TrashedObject | None:
     """Return the entry into which an object's data must be renamed instead of being deleted, or None."""
     entry = view.get(TRASH, id)
     return None if entry is None or entry.is_discarded else entry
@@ -123,12 +123,12 @@ def is_stored_name(view: View, name: str) -> bool:
     return _NAME_PREFIX in name and view.find(_STORED_NAME, name) is not None
 
 
-def snapshot_table(entry: Entry) -> Table[Any]:
+def snapshot_table(entry: TrashedObject) -> Table[Any]:
     """Return the table that has an entry's snapshot records, in the group of its ID."""
     return SNAPSHOTS if entry.type == "instance" else VOLUME_SNAPSHOTS
 
 
-def volumes_of(view: View, id: str, entry: Entry, name: str = "") -> list[HostVolume]:
+def volumes_of(view: View, id: str, entry: TrashedObject, name: str = "") -> list[HostVolume]:
     """Return the volumes of an entry's snapshots, oldest first, followed by its own.
 
     Args:
@@ -184,7 +184,7 @@ def add(
         return
     name = _NAME_PREFIX + secrets.token_hex(6)
     is_instance = isinstance(record, Instance)
-    entry = Entry(
+    entry = TrashedObject(
         type="instance" if is_instance else "volume",
         name=record.name,
         project=str(project_id(tx, project)),
@@ -199,7 +199,7 @@ def add(
     insert(tx, id, entry)
 
 
-def insert(tx: Tx, id: str, entry: Entry) -> None:
+def insert(tx: Tx, id: str, entry: TrashedObject) -> None:
     """Write a new entry and its indexes."""
     tx.put(TRASH, id, entry)
     tx.register_name(_STORED_NAME, entry.stored_as, id)
@@ -223,7 +223,7 @@ def settle(tx: Tx, id: str, contents: Callable[[], Contents]) -> bool:
     return True
 
 
-def begin_restore(tx: Tx, project: str, id: str, member: int) -> tuple[Entry, Contents]:
+def begin_restore(tx: Tx, project: str, id: str, member: int) -> tuple[TrashedObject, Contents]:
     """Claim an entry for a restore on a member. The caller writes the object's pending record in the same transaction.
 
     Raises:
@@ -319,14 +319,14 @@ def delete_records(tx: Tx, id: str) -> None:
     _delete_entry(tx, id, entry)
 
 
-def _delete_entry(tx: Tx, id: str, entry: Entry) -> None:
+def _delete_entry(tx: Tx, id: str, entry: TrashedObject) -> None:
     tx.release_name(_STORED_NAME, entry.stored_as)
     tx.remove_reference(TRASH.reference(entry.project), id)
     tx.delete(CONTENTS, id)
     tx.delete(TRASH, id)
 
 
-def batched_deletions(view: View, id: str, entry: Entry) -> Iterator[Callable[[Tx], None]]:
+def batched_deletions(view: View, id: str, entry: TrashedObject) -> Iterator[Callable[[Tx], None]]:
     """Yield transaction functions that do the work of `delete_records`, for an entry with any number of snapshots."""
     for batch in in_batches(view.raw_records(snapshot_table(entry).name, id))[1:]:
         yield partial(_delete_snapshots, id=id, snapshots=batch)
@@ -339,7 +339,7 @@ def _delete_snapshots(tx: Tx, id: str, snapshots: list[str]) -> None:
             tx.delete(snapshot_table(entry), snapshot, id)
 
 
-def _event(tx: Tx, action: str, id: str, entry: Entry, **context: str) -> None:
+def _event(tx: Tx, action: str, id: str, entry: TrashedObject, **context: str) -> None:
     if project := project_name(tx, entry):  # The event of a deleted project must not reach a new one with its name.
         tx.event(action, url(project, id), name=entry.name, type=entry.type, **context)
 

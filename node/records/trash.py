@@ -10,7 +10,7 @@ from lxdnode.node.store.tables import Record, Table
 EntryType = Literal["instance", "volume"]
 
 
-class Entry(Record, frozen=True):
+class TrashedObject(Record, frozen=True):
     """Database record of a deleted instance or custom volume, keyed by its ID. Times are Unix timestamps.
 
     Attributes:
@@ -44,7 +44,7 @@ class Entry(Record, frozen=True):
 
 
 class Contents(Record, frozen=True):
-    """The last records of a deleted object, keyed like its `Entry`. They can be large, and are written only once.
+    """The last records of a deleted object, with the key of its `TrashedObject`. They are large, and written once.
 
     Attributes:
         profiles: The names of the instance's profiles, in the order of their IDs in its record.
@@ -62,5 +62,5 @@ class Contents(Record, frozen=True):
     volume: Volume | None = None
 
 
-TRASH = Table("trash", Entry, "trash")
+TRASH = Table("trash", TrashedObject, "trash")
 CONTENTS = Table("trash-contents", Contents)

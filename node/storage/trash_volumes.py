@@ -14,7 +14,7 @@ from lxdnode.node.projects import trash
 from lxdnode.node.projects.trash import volumes_of
 from lxdnode.node.records.projects import PROJECTS
 from lxdnode.node.records.storage import POOLS
-from lxdnode.node.records.trash import TRASH, Entry
+from lxdnode.node.records.trash import TRASH, TrashedObject
 from lxdnode.node.settings.keys import TRASH_RETENTION
 from lxdnode.node.state import Node
 from lxdnode.node.storage import deletions
@@ -41,7 +41,7 @@ class TrashVolumes:
         self.kept_intents: list[StateKind[ShiftIntent]] = [SHIFTS]
         """The kinds of intent records that stay with an entry, so that a restored object completes their work."""
 
-    async def move_in(self, id: str, entry: Entry, name: str) -> None:
+    async def move_in(self, id: str, entry: TrashedObject, name: str) -> None:
         """Rename the volumes of a locked object, whose name on the host is `name`, into the trash. Safe to repeat."""
         await self._node.watermark.advance()
         view = self._node.store.view()
@@ -60,14 +60,14 @@ class TrashVolumes:
                 f'permanently instead, run "{command}"'
             ) from error
 
-    async def check_exists(self, id: str, entry: Entry) -> None:
+    async def check_exists(self, id: str, entry: TrashedObject) -> None:
         """Raise NodeError if an entry's own volume is missing."""
         view = self._node.store.view()
         driver = self._pools.driver(trash.pool_name(view, entry))
         if not await driver.has_volume(volume := volumes_of(view, id, entry)[-1]):
             raise NodeError(f'Cannot restore "{entry.name}": its data is missing from {driver.location(volume)}')
 
-    async def move_out(self, id: str, entry: Entry, name: str) -> None:
+    async def move_out(self, id: str, entry: TrashedObject, name: str) -> None:
         """Rename an entry's volumes for its locked, pending object, whose name on the host is `name`."""
         await self._node.watermark.advance()
         view = self._node.store.view()
@@ -118,7 +118,7 @@ class TrashVolumes:
             await self._delete_locked(id)
 
     async def _delete_locked(self, id: str) -> None:
-        def discard(tx: Tx) -> Entry | None:
+        def discard(tx: Tx) -> TrashedObject | None:
             entry = tx.get(TRASH, id)
             if entry is None or entry.member != self._node.member or trash.due_time(tx, entry) > time.time():
                 return None

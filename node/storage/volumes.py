@@ -39,7 +39,7 @@ from lxdnode.node.records.storage import (
     to_driver_volume,
     volume_backup_path,
 )
-from lxdnode.node.records.trash import Entry
+from lxdnode.node.records.trash import TrashedObject
 from lxdnode.node.state import Node
 from lxdnode.node.storage import deletions, disks, locking, name_reservations, volumes_db
 from lxdnode.node.storage.deletions import Reason, Requested, Scratch
@@ -423,7 +423,7 @@ class Volumes:
         )
         await self._delete_records(pool_id, id, requestor)
 
-    def reserve_from_trash(self, tx: Tx, project: str, id: str, name: str) -> tuple[Entry, Volume]:
+    def reserve_from_trash(self, tx: Tx, project: str, id: str, name: str) -> tuple[TrashedObject, Volume]:
         """Write the pending record of a volume that is restored from the trash, under its old name if `name` is ""."""
         entry, contents = trash.begin_restore(tx, project, id, self._node.member)
         assert contents.volume is not None, "the entry is that of a volume"

@@ -172,7 +172,7 @@ class Members(msgspec.Struct, frozen=True):
         return len(self.voters) // 2 + 1
 
 
-class Entry(msgspec.Struct, frozen=True):
+class LogPayload(msgspec.Struct, frozen=True):
     level: int
     transactions: tuple[Transaction, ...]
     members: Members | None = None
@@ -192,10 +192,10 @@ class _MembersOnly(msgspec.Struct):
     members: Members
 
 
-_entry_decoder = msgspec.msgpack.Decoder(Entry)
+_entry_decoder = msgspec.msgpack.Decoder(LogPayload)
 _level_decoder = msgspec.msgpack.Decoder(_Level)
 _members_decoder = msgspec.msgpack.Decoder(_MembersOnly)
-_EMPTY = Entry(0, ())
+_EMPTY = LogPayload(0, ())
 
 
 def pack(transactions: Sequence[bytes], level: int, members: Members | None = None) -> bytes:
@@ -214,6 +214,6 @@ def members_of(command: bytes) -> Members | None:
     return _members_decoder.decode(command[1:]).members if command[:1] == _MEMBERS else None
 
 
-def unpack(command: bytes) -> Entry:
+def unpack(command: bytes) -> LogPayload:
     """Decode a log entry whose schema version is supported. A no-op entry has no transactions."""
     return _EMPTY if command[:1] == NO_OP else _entry_decoder.decode(command[1:])

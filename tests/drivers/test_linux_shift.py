@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from lxdnode.drivers.linux.idmap import Entry, Range, supports_idmapped_mount
+from lxdnode.drivers.linux.idmap import IdMapEntry, Range, supports_idmapped_mount
 from lxdnode.drivers.linux.idmap_shift import shift
 from tests.harness.namespaces import run
 from tests.harness.overlays import unmappable
@@ -133,7 +133,7 @@ def test_shift_ignores_unreadable_file_capabilities(tree: Path, monkeypatch: pyt
 
 def test_shift_of_long_acls_with_long_idmap_is_fast(tmp_path: Path) -> None:
     """A remote server chooses both, and daemon startup waits for the shift. Regression: 0.25 s per file."""
-    long = tuple(Entry(True, True, Hostid=1000 + 2 * number, Nsid=number, Maprange=1) for number in range(680))
+    long = tuple(IdMapEntry(True, True, Hostid=1000 + 2 * number, Nsid=number, Maprange=1) for number in range(680))
 
     def acl(users: range) -> bytes:
         entries = [(1, 2**32 - 1), *((2, user) for user in users), *((tag, 2**32 - 1) for tag in (4, 16, 32))]

@@ -11,7 +11,7 @@ from lxdnode.node.cli.compose.model import (
     Json,
     Options,
     Owner,
-    Site,
+    ProjectObjects,
     Stack,
     Volume,
 )
@@ -19,7 +19,7 @@ from lxdnode.node.cli.compose.translation import translate
 
 OWNER = Owner("shop")
 NETWORK = OWNER.network_name("default")
-SITE = Site(
+SITE = ProjectObjects(
     profile={"eth0": {"type": "nic", "network": "lxdbr0"}},
     pool={"name": "fast", "driver": "btrfs", "config": {}},
     networks={"lxdbr0": {"name": "lxdbr0", "type": "bridge", "config": {}}},
@@ -48,13 +48,15 @@ class FakeFiles(LocalFiles):
         return "here"
 
 
-def stack_of(services: Json, site: Site = SITE, top: Json | None = None, version: str = "1", **options: Any) -> Stack:
+def stack_of(
+    services: Json, site: ProjectObjects = SITE, top: Json | None = None, version: str = "1", **options: Any
+) -> Stack:
     """Translate the services of a file in /shop. `top` has its other sections, and `version` that of local files."""
     document = {"services": {name: {"image": "app"} | one for name, one in services.items()}} | (top or {})
     return translate(document, replace(Options(owner=OWNER, directory="/shop"), **options), site, FakeFiles(version))
 
 
-def brought_up(stack: Stack, site: Site = SITE) -> Site:
+def brought_up(stack: Stack, site: ProjectObjects = SITE) -> ProjectObjects:
     """Return the site after a successful `up` on member m2."""
     instances = {}
     for service in stack.services:

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from lxdnode.drivers.linux.idmap import Entry, IdMap, mount, unmount
+from lxdnode.drivers.linux.idmap import IdMap, IdMapEntry, mount, unmount
 
 Tree = dict[str, dict[str, object]]
 """The properties of each file, by relative path."""
@@ -25,7 +25,7 @@ def container_view(path: Path, idmap: IdMap) -> Iterator[Path]:
 
     The kernel also translates the IDs in capabilities and ACLs.
     """
-    inward = tuple(Entry(one.Isuid, one.Isgid, one.Nsid, one.Hostid, one.Maprange) for one in idmap)
+    inward = tuple(IdMapEntry(one.Isuid, one.Isgid, one.Nsid, one.Hostid, one.Maprange) for one in idmap)
     target = Path(tempfile.mkdtemp(prefix="lxd-node-seen-"))
     mount(path, target, inward)
     try:

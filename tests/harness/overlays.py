@@ -38,6 +38,6 @@ def unmappable(folder: Path) -> Iterator[Path]:
     """
     with overlay(folder) as merged, ExitStack() as stack:
         with suppress(DriverError):  # Older kernels cannot ID-map an overlay at all.
-            idmap.mount(merged, merged, (idmap.Entry(True, True, 0, 0, 2**32 - 1),))
+            idmap.mount(merged, merged, (idmap.IdMapEntry(True, True, 0, 0, 2**32 - 1),))
             stack.callback(subprocess.run, ["umount", "-l", str(merged)], check=True)
         yield merged

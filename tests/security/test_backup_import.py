@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.linux.idmap import Entry
+from lxdnode.drivers.linux.idmap import IdMapEntry
 from lxdnode.drivers.storage import archive
 from tests.harness.attacks.forged_backups import HEADERS, URL, files, forged
 from tests.harness.attacks.forged_images import member, tarball
@@ -222,7 +222,7 @@ def test_import_regenerates_invalid_mac_address(server: Daemon, files: bytes) ->
 
 @pytest.mark.parametrize(
     "ids",
-    ["garbage", msgspec.json.encode([Entry(True, True, 7, 7, 1)] * 5000).decode(), '[{"more":' + "[" * 5000],
+    ["garbage", msgspec.json.encode([IdMapEntry(True, True, 7, 7, 1)] * 5000).decode(), '[{"more":' + "[" * 5000],
     ids=["garbage", "long", "deep"],
 )
 def test_invalid_idmap_is_rejected_before_shifting(server: Daemon, files: bytes, ids: str) -> None:

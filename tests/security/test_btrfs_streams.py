@@ -14,7 +14,7 @@ import pytest
 import trio
 from trio_websocket import ConnectionClosed
 
-from lxdnode.drivers.linux.idmap import Entry, IdMap
+from lxdnode.drivers.linux.idmap import IdMap, IdMapEntry
 from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.node.migration_protocol.messages import BTRFS, Header, Snapshot, decode_header, encode_header
 from tests.harness.attacks.btrfs_streams import (
@@ -252,7 +252,7 @@ def test_migrated_nested_subvolume_cannot_escape_through_symlink(server: Daemon,
 def test_out_of_range_idmap_does_not_prevent_daemon_startup(server: Daemon) -> None:
     """At startup, the daemon resumes an ownership shift that the previous process did not finish."""
     for first in (-5, 2**31 - 1):
-        push_container(server, stream(), idmap=(Entry(True, True, Hostid=0, Nsid=first, Maprange=2**31 - 1),))
+        push_container(server, stream(), idmap=(IdMapEntry(True, True, Hostid=0, Nsid=first, Maprange=2**31 - 1),))
         with pytest.raises(ApiError, match="Failed to start container"):  # The container has no init.
             server.put("/1.0/containers/thief/state", {"action": "start"})
         server.terminate()

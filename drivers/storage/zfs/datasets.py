@@ -41,7 +41,7 @@ from lxdnode.drivers.storage.zfs.cli import (
     send_command,
     zfs,
 )
-from lxdnode.drivers.storage.zfs.ownership import MARK, MARKED, Entry, inventory
+from lxdnode.drivers.storage.zfs.ownership import MARK, MARKED, ZfsObject, inventory
 
 logger = structlog.get_logger(__name__)
 
@@ -110,7 +110,7 @@ class Datasets:
         """Return the relative names of this driver's datasets. The parent dataset of a volume type is not included."""
         return [path.removeprefix(f"{self.base}/") for path in await self._own()]
 
-    async def _own(self, *properties: str) -> dict[str, Entry]:
+    async def _own(self, *properties: str) -> dict[str, ZfsObject]:
         """Return this driver's datasets by full name, with some of their properties."""
         return {entry.name: entry for entry in await inventory([self.base], "filesystem", *properties) if entry.is_own}
 
@@ -123,7 +123,7 @@ class Datasets:
         """Return the full names of this driver's ZFS snapshots, except those that it has released."""
         return [entry.name for entry in await self._undeferred_snapshots() if _POSTPONED not in entry.values]
 
-    async def _undeferred_snapshots(self) -> list[Entry]:
+    async def _undeferred_snapshots(self) -> list[ZfsObject]:
         """Return this driver's ZFS snapshots, except those that ZFS destroys with their last clone or hold."""
         entries = await inventory([self.base], "snapshot", "defer_destroy", _POSTPONED)
         return [entry for entry in entries if entry.is_own and entry.values["defer_destroy"] == "off"]
@@ -446,12 +446,12 @@ def has_prefix(path: str, *prefixes: str) -> bool:
     return path.rpartition("/")[2].startswith(prefixes)
 
 
-def _children(entries: Iterable[Entry], parents: Collection[str]) -> list[str]:
+def _children(entries: Iterable[ZfsObject], parents: Collection[str]) -> list[str]:
     """Describe the child datasets in the inventory of some datasets."""
     return [f"the child dataset {entry.name}" for entry in entries if dataset_of(entry.name) not in parents]
 
 
-def _claims(entries: Iterable[Entry], own: Collection[str]) -> list[str]:
+def _claims(entries: Iterable[ZfsObject], own: Collection[str]) -> list[str]:
     """Describe the holds on the snapshots in an inventory, and their clones other than the datasets `own`."""
     found = []
     for entry in entries:

@@ -19,7 +19,7 @@ MARKED = ("-o", MARK)
 
 
 @dataclass(frozen=True)
-class Entry:
+class ZfsObject:
     """A dataset, snapshot or bookmark, with its full name and the requested properties that have a value."""
 
     name: str
@@ -37,7 +37,7 @@ class Entry:
         return self.values["clones"].split(",") if "clones" in self.values else []
 
 
-async def inventory(paths: Sequence[str], types: str, *properties: str, depth: int | None = None) -> list[Entry]:
+async def inventory(paths: Sequence[str], types: str, *properties: str, depth: int | None = None) -> list[ZfsObject]:
     """List datasets and everything below them, whoever owns it. Parents come first. Raises `DriverError`.
 
     Args:
@@ -46,10 +46,10 @@ async def inventory(paths: Sequence[str], types: str, *properties: str, depth: i
     """
     recursion = ("-r",) if depth is None else ("-d", str(depth))
     rows = await zfs("get", "-Hp", *recursion, "-t", types, ",".join((PROPERTY, *properties)), *paths)
-    entries: dict[str, Entry] = {}
+    entries: dict[str, ZfsObject] = {}
     for name, key, value, source in rows:
         if key == PROPERTY:
-            entries[name] = Entry(name, source == "local", {})
+            entries[name] = ZfsObject(name, source == "local", {})
         elif value not in ("", NONE):
             entries[name].values[key] = value
     return list(entries.values())

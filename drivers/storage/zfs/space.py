@@ -5,12 +5,12 @@ from collections.abc import Iterable, Mapping
 
 from lxdnode.drivers.storage.usage import Category
 from lxdnode.drivers.storage.zfs.cli import dataset_of
-from lxdnode.drivers.storage.zfs.ownership import Entry
+from lxdnode.drivers.storage.zfs.ownership import ZfsObject
 
 PROPERTIES = ("usedbydataset", "usedbysnapshots", "referenced", "origin")
 
 
-def by_category(datasets: Iterable[Entry], categories: Mapping[str, Category]) -> Counter[Category]:
+def by_category(datasets: Iterable[ZfsObject], categories: Mapping[str, Category]) -> Counter[Category]:
     """Return the bytes in each category.
 
     ZFS charges the data of a clone to its origin. After a failover, that would count an instance as a replica. So a

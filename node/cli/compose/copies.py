@@ -17,9 +17,9 @@ from lxdnode.drivers.config import format_size
 from lxdnode.drivers.suggestions import quote_word
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.compose import edits, local_files, paths, plan
-from lxdnode.node.cli.compose.edits import Choice, Comparison, Edit, Entry
+from lxdnode.node.cli.compose.edits import Choice, Comparison, Edit, FileState
 from lxdnode.node.cli.compose.local_files import FILES, RECORD, Content
-from lxdnode.node.cli.compose.model import Refused, Site, Stack, Volume
+from lxdnode.node.cli.compose.model import ProjectObjects, Refused, Stack, Volume
 from lxdnode.node.cli.compose.project import Project
 from lxdnode.node.cli.output import progress
 
@@ -67,10 +67,10 @@ class _VolumeFiles:
                 raise
             return b""
 
-    def write_record(self, record: Mapping[str, Entry]) -> None:
+    def write_record(self, record: Mapping[str, FileState]) -> None:
         self._client.request("POST", self._url("files", path=RECORD), edits.encode(record), {"X-LXD-mode": "0600"})
 
-    def observe(self, path: str, size: int, with_names: bool) -> Entry | None:
+    def observe(self, path: str, size: int, with_names: bool) -> FileState | None:
         query = {"path": edits.join(FILES, path), "hash-limit": str(size), "names": "true" if with_names else ""}
         try:
             found = self._client.request("GET", self._url("file-status", **query))
@@ -81,7 +81,7 @@ class _VolumeFiles:
         content = found["sha256"] or found["target"]
         size = found["size"] if found["type"] == "file" else 0
         attributes = (found["uid"], found["gid"], found["mode"])
-        return Entry(found["type"], content, size, *attributes, found["version"], "", tuple(found["names"]))
+        return FileState(found["type"], content, size, *attributes, found["version"], "", tuple(found["names"]))
 
     def apply(self, edit: Edit, body: bytes | Iterator[bytes], *, is_mounted: bool) -> None:
         """Make an edit, unless a service has changed the file since it was observed."""
@@ -120,7 +120,7 @@ def apply(project: Project, volume: Volume, mounted: Collection[str]) -> None:
     changes.clear()  # An overwrite may leave the record as it was, so the next plan could not tell that it is done.
 
 
-def _verified(path: str, entry: Entry, count: Callable[[int], None]) -> Iterator[bytes]:
+def _verified(path: str, entry: FileState, count: Callable[[int], None]) -> Iterator[bytes]:
     """Yield a local file. Break off the upload if the file is no longer the one that the record will describe."""
     digest = hashlib.sha256()
     for part in local_files.read(path, entry.size, digest.update):
@@ -149,7 +149,7 @@ class Copies:
         """By volume, the stored record and the result of the comparison, if that changes anything."""
         self.notes: list[str] = []
 
-    def compared(self, stack: Stack, site: Site) -> Stack:
+    def compared(self, stack: Stack, site: ProjectObjects) -> Stack:
         """Return a stack whose volumes have the comparisons that have not been applied yet.
 
         Raises:
@@ -172,7 +172,7 @@ class Copies:
             if volume.comparison and not volume.comparison.edits:
                 _VolumeFiles(self._project, volume).write_record(volume.comparison.record)
 
-    def _compare_all(self, stack: Stack, site: Site) -> dict[str, tuple[bytes, Comparison]]:
+    def _compare_all(self, stack: Stack, site: ProjectObjects) -> dict[str, tuple[bytes, Comparison]]:
         found = {}
         problems = []
         contents = {name: volume.content for name, volume in stack.volumes.items() if volume.content}
@@ -200,7 +200,7 @@ class Copies:
             raise Refused(problems)
         return found
 
-    def _writers_of_overwritten(self, volume: str, content: Content, site: Site) -> str:
+    def _writers_of_overwritten(self, volume: str, content: Content, site: ProjectObjects) -> str:
         """Return a problem if a directory is to be overwritten while a service may write to it, or else ""."""
         for path, choice in self._choices_in(content).items():
             if choice != "overwrite" or Path(content.path, path).is_file():
@@ -231,7 +231,7 @@ class Copies:
             if choice == "keep" or any(edits.is_within(path, part) for part in parts)
         }
 
-    def _compare(self, files: _VolumeFiles, content: Content, record: dict[str, Entry]) -> Comparison:
+    def _compare(self, files: _VolumeFiles, content: Content, record: dict[str, FileState]) -> Comparison:
         try:
             with progress(f"Looking for edits in {content.path}"):
                 local = local_files.scan(content, record)

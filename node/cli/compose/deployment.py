@@ -29,9 +29,9 @@ from lxdnode.node.cli.compose.model import (
     Json,
     Options,
     Owner,
+    ProjectObjects,
     Refused,
     Resumption,
-    Site,
     Stack,
 )
 from lxdnode.node.cli.compose.plan import Step
@@ -72,8 +72,8 @@ class Survey:
     def __init__(
         self,
         target: Target,
-        site: Site,
-        select: Callable[[Stack, Site], Stack],
+        site: ProjectObjects,
+        select: Callable[[Stack, ProjectObjects], Stack],
         *,
         services: Sequence[str] = (),
         protect: bool | None = None,
@@ -122,13 +122,13 @@ class Survey:
             keep=resolved(path_options.keep),
         )
 
-    def __call__(self, site: Site | None = None) -> tuple[Stack, Site, list[Step]]:
+    def __call__(self, site: ProjectObjects | None = None) -> tuple[Stack, ProjectObjects, list[Step]]:
         site = site or self._project.observe()
         stack = self._select(translate(self._document, self._options, site, LocalFiles()), site)
         stack = self._copies.compared(stack, site)
         return stack, site, plan.up(stack, site, remove_orphans=self._remove_orphans)
 
-    def show_notes(self, stack: Stack, site: Site) -> None:
+    def show_notes(self, stack: Stack, site: ProjectObjects) -> None:
         """Print which local edits are not applied, and what the stack is about to use outside of its directory."""
         for note in (*self._copies.notes, *_new_outside_uses(stack, site)):
             _note(note)
@@ -146,7 +146,7 @@ class Survey:
                 'file there, do so here and run "up" again. "up --bind PATH" mounts a path itself instead'
             )
 
-    def approve(self, stack: Stack, site: Site, steps: Sequence[Step], yes: bool) -> None:
+    def approve(self, stack: Stack, site: ProjectObjects, steps: Sequence[Step], yes: bool) -> None:
         """Ask on a terminal if a plan deletes anything or uses more of the host. Then note the user's choices."""
         client = self._project.client
         comparisons = (volume.comparison for volume in stack.volumes.values() if volume.comparison)
@@ -189,12 +189,12 @@ def _fill_in_secrets(document: Json, variable: Callable[[str], str | None]) -> N
                 definition["content"] = value
 
 
-def _known_outside_uses(owner: Owner, site: Site) -> set[str]:
+def _known_outside_uses(owner: Owner, site: ProjectObjects) -> set[str]:
     instances = plan.owned_instances(owner, site).values()
     return {use for instance in instances for use in json.loads(instance["config"].get(OUTSIDE) or "[]")}
 
 
-def _new_outside_uses(stack: Stack, site: Site) -> list[str]:
+def _new_outside_uses(stack: Stack, site: ProjectObjects) -> list[str]:
     """Return a sentence for each use of a path outside of the project's directory that no instance has yet."""
     known = _known_outside_uses(stack.owner, site)
     users: dict[str, list[str]] = {}

@@ -18,7 +18,7 @@ Choice = Literal["keep", "overwrite"]
 """Which side wins. With `overwrite`, a path in the copy becomes equal to the local one, whoever has changed it."""
 
 
-class Entry(NamedTuple):
+class FileState(NamedTuple):
     """The state of a file.
 
     Attributes:
@@ -40,9 +40,9 @@ class Entry(NamedTuple):
     names: tuple[str, ...] = ()
 
 
-CREATED_DIRECTORY = Entry("directory")
+CREATED_DIRECTORY = FileState("directory")
 """The top of a copy whose local path did not exist."""
-Observe = Callable[[str, int, bool], Entry | None]
+Observe = Callable[[str, int, bool], FileState | None]
 """Returns a file of the volume, given its path, the size up to which its content matters, and whether its names do."""
 
 
@@ -50,8 +50,8 @@ class Edit(NamedTuple):
     """A change of one path in the volume, from `present` to `wanted`. None stands for no file."""
 
     path: str
-    present: Entry | None
-    wanted: Entry | None
+    present: FileState | None
+    wanted: FileState | None
 
     @property
     def keeps_content(self) -> bool:
@@ -73,18 +73,18 @@ class Comparison:
     edits: list[Edit] = field(default_factory=list)
     conflicts: list[str] = field(default_factory=list)
     withheld: list[str] = field(default_factory=list)
-    record: dict[str, Entry] = field(default_factory=dict)
+    record: dict[str, FileState] = field(default_factory=dict)
 
 
-def encode(record: Mapping[str, Entry]) -> bytes:
+def encode(record: Mapping[str, FileState]) -> bytes:
     """Return a record as it is stored in its volume."""
     return json.dumps({path: entry[:-1] for path, entry in record.items()}, separators=(",", ":")).encode()
 
 
-def decode(data: bytes) -> dict[str, Entry]:
+def decode(data: bytes) -> dict[str, FileState]:
     """Return a stored record. A damaged one is empty, so that every difference becomes a conflict."""
     try:
-        return {path: Entry(*fields) for path, fields in json.loads(data).items()}
+        return {path: FileState(*fields) for path, fields in json.loads(data).items()}
     except (ValueError, TypeError, AttributeError):
         return {}
 
@@ -100,8 +100,8 @@ def is_within(path: str, parent: str) -> bool:
 
 
 def compare(
-    record: Mapping[str, Entry],
-    local: Mapping[str, Entry],
+    record: Mapping[str, FileState],
+    local: Mapping[str, FileState],
     origin: str,
     observe: Observe,
     choices: Mapping[str, Choice],
@@ -121,15 +121,15 @@ def _parents(path: str) -> Iterator[str]:
     return ("/".join(names[:count]) for count in range(len(names)))
 
 
-def _is_same(first: Entry | None, second: Entry | None) -> bool:
+def _is_same(first: FileState | None, second: FileState | None) -> bool:
     return first is not None and second is not None and first[:3] == second[:3]
 
 
-def _is_directory(entry: Entry | None) -> bool:
+def _is_directory(entry: FileState | None) -> bool:
     return entry is not None and entry.kind == "directory"
 
 
-def _changed_attributes(base: Entry, new: Entry) -> dict[str, int]:
+def _changed_attributes(base: FileState, new: FileState) -> dict[str, int]:
     """Return the fields of the owner and the mode that the user has changed, with their new values."""
     if new.kind != base.kind or new.kind == "symlink":
         return {}
@@ -143,8 +143,8 @@ class _Merge:
 
     def __init__(
         self,
-        record: Mapping[str, Entry],
-        local: Mapping[str, Entry],
+        record: Mapping[str, FileState],
+        local: Mapping[str, FileState],
         origin: str,
         observe: Observe,
         choices: Mapping[str, Choice],
@@ -154,7 +154,7 @@ class _Merge:
         self._origin = origin
         self._observe = observe
         self._choices = choices
-        self._observed: dict[str, Entry | None] = {}
+        self._observed: dict[str, FileState | None] = {}
         self._deletions: dict[str, Edit] = {}
         self._writes: dict[str, Edit] = {}
         self._conflicts: set[str] = set()
@@ -182,7 +182,7 @@ class _Merge:
         parents = [parent for parent in self._choices if is_within(path, parent)]
         return self._choices[max(parents, key=len)] if parents else None
 
-    def _present(self, path: str) -> Entry | None:
+    def _present(self, path: str) -> FileState | None:
         """Return what the volume has at a path. Nothing is below a symlink."""
         if path not in self._observed:
             states = [state for state in (self._record.get(path), self._local.get(path)) if state]
@@ -204,12 +204,12 @@ class _Merge:
             self._filled = {parent for name in visible for parent in (*_parents(name), name)}
         return next((parent for parent in _parents(path) if parent not in self._filled), path)
 
-    def _has_additions(self, path: str, present: Entry) -> bool:
+    def _has_additions(self, path: str, present: FileState) -> bool:
         """Return whether a directory of the volume has entries that this checkout has never had."""
         known = (self._record.get(join(path, name)) for name in present.names)
         return any(entry is None or entry.origin != self._origin for entry in known)
 
-    def _delete(self, path: str, base: Entry) -> bool:
+    def _delete(self, path: str, base: FileState) -> bool:
         """Handle a path that is missing locally. Return whether it leaves the record."""
         choice = self._choice(path)
         if choice == "keep":
@@ -229,7 +229,7 @@ class _Merge:
             self._deletions.pop(path, None)
         return True
 
-    def _remove(self, path: str, present: Entry) -> bool:
+    def _remove(self, path: str, present: FileState) -> bool:
         """Delete a path with everything below it. Return False if a part of it is to be kept."""
         if path in self._deletions:
             return True
@@ -249,7 +249,7 @@ class _Merge:
             if child not in self._local and self._choice(child) == "overwrite" and (found := self._present(child)):
                 self._remove(child, found)
 
-    def _write(self, path: str, base: Entry | None, new: Entry) -> None:
+    def _write(self, path: str, base: FileState | None, new: FileState) -> None:
         """Handle a path that was added or changed locally, or is to be overwritten."""
         present = self._present(path)
         is_forced = self._choice(path) == "overwrite"
@@ -277,7 +277,7 @@ class _Merge:
         elif self._prepare_parents(path, is_forced):
             self._put(path, present, wanted)
 
-    def _keeps_files(self, path: str, present: Entry) -> bool:
+    def _keeps_files(self, path: str, present: FileState) -> bool:
         return any(join(path, name) not in self._deletions for name in present.names)
 
     def _prepare_parents(self, path: str, is_forced: bool) -> bool:
@@ -292,7 +292,7 @@ class _Merge:
             self._put(parent, present, self._local[parent])
         return True
 
-    def _put(self, path: str, present: Entry | None, wanted: Entry) -> None:
+    def _put(self, path: str, present: FileState | None, wanted: FileState) -> None:
         if present and _is_directory(present) != _is_directory(wanted):
             self._remove(path, present)
             present = None

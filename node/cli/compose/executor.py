@@ -9,13 +9,23 @@ from pathlib import Path
 from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.compose import copies, plan
-from lxdnode.node.cli.compose.model import IMAGE, PENDING, PULLED, UNFINISHED, Json, Service, Site, Stack, Volume
+from lxdnode.node.cli.compose.model import (
+    IMAGE,
+    PENDING,
+    PULLED,
+    UNFINISHED,
+    Json,
+    ProjectObjects,
+    Service,
+    Stack,
+    Volume,
+)
 from lxdnode.node.cli.compose.plan import Step
 from lxdnode.node.cli.compose.project import POLL_INTERVAL, Project, while_busy
 from lxdnode.node.cli.oci_images import image_source
 from lxdnode.node.cli.output import echo, escape_unprintable, progress
 
-_Plan = tuple[Stack, Site, list[Step]]
+_Plan = tuple[Stack, ProjectObjects, list[Step]]
 _SETTLE_TIME = 1.0
 """Seconds after the last start in which a program that exits at once is noticed."""
 _REPORT_TIME = 10.0
@@ -24,7 +34,7 @@ _MAX_RESTARTS = 3
 """Restarts in a row after which a service counts as failed. The daemon warns from then on."""
 
 
-def delete(project: Project, site: Site, step: Step) -> None:
+def delete(project: Project, site: ProjectObjects, step: Step) -> None:
     """Carry out a step that deletes an object of `site`."""
     if step.kind == "instance" and site.instances[step.name].get("ephemeral"):
         project.delete_one_off(step.name)
@@ -44,7 +54,7 @@ def delete(project: Project, site: Site, step: Step) -> None:
     while_busy(partial(project.client.request, "DELETE", url))
 
 
-def pull(project: Project, site: Site, reference: str, instances: Iterable[str]) -> list[str]:
+def pull(project: Project, site: ProjectObjects, reference: str, instances: Iterable[str]) -> list[str]:
     """Pull an image for the instances with some names. Return those of them that exist and have another image."""
     fingerprint = project.pull(reference)
     outdated = []
@@ -75,7 +85,7 @@ class Executor:
         self._started: list[Service] = []
         self._last_start = 0.0
 
-    def up(self, stack: Stack, site: Site, steps: list[Step], survey: Callable[[], _Plan]) -> None:
+    def up(self, stack: Stack, site: ProjectObjects, steps: list[Step], survey: Callable[[], _Plan]) -> None:
         """Carry out a plan, which is made again whenever more has become known.
 
         Args:
@@ -100,12 +110,12 @@ class Executor:
         self.run(stack, site, [step for step in steps if step.action not in ("start", "update")])
         self.check_started()
 
-    def run(self, stack: Stack, site: Site, steps: list[Step]) -> None:
+    def run(self, stack: Stack, site: ProjectObjects, steps: list[Step]) -> None:
         """Carry out steps as they are."""
         instances = dict(site.instances)
         carry_out(steps, partial(self._step, stack, replace(site, instances=instances), instances))
 
-    def _step(self, stack: Stack, site: Site, instances: dict[str, Json], step: Step) -> None:
+    def _step(self, stack: Stack, site: ProjectObjects, instances: dict[str, Json], step: Step) -> None:
         if step.action == "delete":
             delete(self._project, site, step)
         elif step.action == "pull":
@@ -141,7 +151,7 @@ class Executor:
             else:
                 self._start(stack, service)
 
-    def _network(self, config: dict[str, str], site: Site, step: Step) -> None:
+    def _network(self, config: dict[str, str], site: ProjectObjects, step: Step) -> None:
         if step.action == "create":
             body = {"name": step.name, "type": "overlay", "config": config}
             self._client.request("POST", self._project.url("networks"), body)
@@ -163,7 +173,7 @@ class Executor:
         else:
             self._client.request("POST", url, {"name": volume.name, "config": volume.config})
 
-    def _apply_edits(self, stack: Stack, site: Site, volume: Volume) -> None:
+    def _apply_edits(self, stack: Stack, site: ProjectObjects, volume: Volume) -> None:
         """Write local edits to a copy. Its services run on, and are restarted by a later step or a later `up`."""
         for name, instance in plan.owned_instances(stack.owner, site).items():
             if plan.sees_edits(volume, instance["devices"]):
@@ -172,7 +182,7 @@ class Executor:
         mounted = {path for instance in instances for path in plan.mounted_paths(volume.name, instance["devices"])}
         copies.apply(self._project, volume, mounted)
 
-    def _create_instance(self, stack: Stack, site: Site, service: Service) -> Json:
+    def _create_instance(self, stack: Stack, site: ProjectObjects, service: Service) -> Json:
         _create_host_paths(service)
         # If `up` ends before the volumes are attached, nothing may start the service without its data.
         bare = replace(
@@ -217,7 +227,7 @@ class Executor:
         if needs_restart and was_running and not service.is_job:
             self._start(stack, service)
 
-    def _update(self, stack: Stack, site: Site, service: Service) -> None:
+    def _update(self, stack: Stack, site: ProjectObjects, service: Service) -> None:
         """Give an instance its new image and its new settings, which the daemon applies and rolls back as one."""
         image = site.image_for(service.instance, service.image)
         if image is None:

@@ -19,7 +19,7 @@ from functools import cache
 from pathlib import Path
 
 from lxdnode.node.cli.compose import edits
-from lxdnode.node.cli.compose.edits import Entry
+from lxdnode.node.cli.compose.edits import FileState
 
 FILE = "file"
 """The name of a single file in the volume of a read-only copy."""
@@ -129,14 +129,14 @@ def _open(path: str) -> io.FileIO:
     return io.FileIO(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK))
 
 
-def _entry(content: Content, status: os.stat_result, summary: str = "") -> Entry:
+def _entry(content: Content, status: os.stat_result, summary: str = "") -> FileState:
     kind = _KINDS[stat.S_IFMT(status.st_mode)]
     size = status.st_size if kind == "file" else 0
     stamp = "" if kind == "directory" else f"{status.st_mtime_ns:x}-{status.st_ctime_ns:x}"
-    return Entry(kind, summary, size, status.st_uid, status.st_gid, status.st_mode & 0o777, stamp, content.origin)
+    return FileState(kind, summary, size, status.st_uid, status.st_gid, status.st_mode & 0o777, stamp, content.origin)
 
 
-def scan(content: Content, record: Mapping[str, Entry]) -> dict[str, Entry]:
+def scan(content: Content, record: Mapping[str, FileState]) -> dict[str, FileState]:
     """Return the local files of a writable copy by relative path. Only those that `record` does not know are read."""
     found = {}
     for name, path, status in _walk(content):
@@ -192,7 +192,7 @@ def _pack_volume(content: Content, count: Callable[[int], None]) -> Iterator[byt
     if not content.path:
         yield _member(top, os.fsencode(content.text), content.owner or (0, 0, 0o644))
         return
-    record = dict[str, Entry]()
+    record = dict[str, FileState]()
     yield from _pack_files(content, top, record, count)
     for name in () if content.origin else _missing_mount_points(content, record):
         yield _member(f"{top}/{name}".rstrip("/"), None, (0, 0, 0o755))
@@ -209,7 +209,9 @@ def _missing_mount_points(content: Content, packed: Collection[str]) -> list[str
     return sorted({"/".join(names[:count]) for names in parts for count in range(len(names) + 1)}.difference(packed))
 
 
-def _pack_files(content: Content, top: str, record: dict[str, Entry], count: Callable[[int], None]) -> Iterator[bytes]:
+def _pack_files(
+    content: Content, top: str, record: dict[str, FileState], count: Callable[[int], None]
+) -> Iterator[bytes]:
     """Yield the members for the local files, and add what was sent to `record`."""
     inodes: dict[tuple[int, int], str] = {}
     for name, path, status in _walk(content):

@@ -114,7 +114,7 @@ def digest(*parts: str) -> str:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Site:
+class ProjectObjects:
     """What a project has, whether or not it belongs to the stack. Objects are as in the API.
 
     Attributes:

@@ -23,7 +23,7 @@ from lxdnode.node.cli.compose.model import (
     SOURCE,
     Json,
     Options,
-    Site,
+    ProjectObjects,
     Volume,
     digest,
 )
@@ -50,7 +50,9 @@ class Mounts:
     `bound` and `unbound` are as in `Stack`.
     """
 
-    def __init__(self, document: Json, options: Options, site: Site, files: LocalFiles, findings: Findings) -> None:
+    def __init__(
+        self, document: Json, options: Options, site: ProjectObjects, files: LocalFiles, findings: Findings
+    ) -> None:
         self._services: dict[str, Json] = document["services"]
         self._options = options
         self._owner = options.owner

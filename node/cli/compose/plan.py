@@ -31,10 +31,10 @@ from lxdnode.node.cli.compose.model import (
     STACK,
     Json,
     Owner,
+    ProjectObjects,
     Refused,
     Resumption,
     Service,
-    Site,
     Stack,
     Volume,
 )
@@ -60,7 +60,7 @@ class Step:
         return f"{self.action} {self.kind} {self.name}" + (f" ({self.detail})" if self.detail else "")
 
 
-def owned_instances(owner: Owner, site: Site) -> dict[str, Json]:
+def owned_instances(owner: Owner, site: ProjectObjects) -> dict[str, Json]:
     """Return a stack's instances by name, each before those that it depends on."""
     found = sorted(
         filter(owner.owns, site.instances.values()),
@@ -69,44 +69,44 @@ def owned_instances(owner: Owner, site: Site) -> dict[str, Json]:
     return {instance["name"]: instance for instance in found}
 
 
-def other_instances(owner: Owner, site: Site) -> dict[str, Json]:
+def other_instances(owner: Owner, site: ProjectObjects) -> dict[str, Json]:
     """Return the instances that are in a stack but did not come from its Compose file under this name, by name."""
     in_stack = (found for found in site.instances.values() if found["config"].get(STACK) == owner.stack)
     return {found["name"]: found for found in in_stack if not owner.owns(found) and not found.get("ephemeral")}
 
 
-def _deletable_instances(owner: Owner, site: Site) -> dict[str, Json]:
+def _deletable_instances(owner: Owner, site: ProjectObjects) -> dict[str, Json]:
     """Return what `down` deletes. The one-off of an offline member is left to that member, for when it returns."""
     reachable = {name: found for name, found in one_offs(owner, site).items() if found["status"] != "Error"}
     return reachable | owned_instances(owner, site)
 
 
-def one_offs(owner: Owner, site: Site) -> dict[str, Json]:
+def one_offs(owner: Owner, site: ProjectObjects) -> dict[str, Json]:
     """Return the temporary containers that run beside a stack, by name."""
     ephemeral = (found for found in site.instances.values() if found.get("ephemeral"))
     return {found["name"]: found for found in ephemeral if found["config"].get(STACK) == owner.stack}
 
 
-def _is_from_protect(owner: Owner, site: Site, forward: Json) -> bool:
+def _is_from_protect(owner: Owner, site: ProjectObjects, forward: Json) -> bool:
     """Return whether a forward is the address that `lxd-node protect STACK --address` has given a stack."""
     targets = {port.get("target_instance") for port in forward["ports"]}
     is_bound = targets <= owned_instances(owner, site).keys() and "target_address" not in forward["config"]
     return forward.get("description") == owner.stack and bool(targets) and is_bound
 
 
-def own_forwards(owner: Owner, site: Site) -> list[Json]:
+def own_forwards(owner: Owner, site: ProjectObjects) -> list[Json]:
     """Return the forwards that `up` keeps in line with the file: its own, or else the first from `protect`."""
     adopted = [forward for forward in site.forwards if _is_from_protect(owner, site, forward)]
     return list(filter(owner.owns, site.forwards)) or adopted[:1]
 
 
-def data_volumes(owner: Owner, site: Site) -> list[Json]:
+def data_volumes(owner: Owner, site: ProjectObjects) -> list[Json]:
     """Return the stack's volumes that `down` keeps, sorted by name."""
     volumes = (volume for _name, volume in sorted(site.volumes.items()) if owner.owns(volume))
     return [volume for volume in volumes if COPY not in volume["config"]]
 
 
-def resumption(owner: Owner, site: Site) -> Resumption:
+def resumption(owner: Owner, site: ProjectObjects) -> Resumption:
     """Return what `down` has noted on a stack's volumes, until an `up` has succeeded."""
     for volume in data_volumes(owner, site):
         with suppress(KeyError, TypeError, ValueError):
@@ -115,7 +115,7 @@ def resumption(owner: Owner, site: Site) -> Resumption:
     return Resumption()
 
 
-def last_mounts(owner: Owner, site: Site, volume: Json) -> list[tuple[str, str]]:
+def last_mounts(owner: Owner, site: ProjectObjects, volume: Json) -> list[tuple[str, str]]:
     """Return (service, path) for each mount of a volume: by an instance, or by one that `down` has deleted."""
     instances = {found["config"].get(SERVICE, name): found for name, found in owned_instances(owner, site).items()}
     mounts = []
@@ -133,7 +133,7 @@ def _volume_of(device: Mapping[str, str]) -> str:
     return device.get("source", "").removeprefix("custom/").partition("/")[0] if "pool" in device else ""
 
 
-def present_address(owner: Owner, site: Site, services: Collection[str]) -> str:
+def present_address(owner: Owner, site: ProjectObjects, services: Collection[str]) -> str:
     """Return the external address that a stack has, or that its `services` had when they were backed up, or ""."""
     forwarded = [forward["listen_address"] for forward in own_forwards(owner, site)]
     configs = (instance["config"] for instance in owned_instances(owner, site).values())
@@ -141,7 +141,7 @@ def present_address(owner: Owner, site: Site, services: Collection[str]) -> str:
     return next(filter(None, forwarded + recorded), "")
 
 
-def is_protected(owner: Owner, site: Site) -> bool:
+def is_protected(owner: Owner, site: ProjectObjects) -> bool:
     """Return whether a stack is protected, be it by an earlier `up`, by `protect` or in the web UI."""
     instances = owned_instances(owner, site).values()
     return any(is_true(instance["expanded_config"].get("cluster.failover")) for instance in instances)
@@ -197,7 +197,7 @@ def network_changes(wanted: dict[str, str], network: Json) -> dict[str, str]:
     }
 
 
-def kept_volumes(stack: Stack, site: Site) -> list[Json]:
+def kept_volumes(stack: Stack, site: ProjectObjects) -> list[Json]:
     """Return the existing volumes that a stack's services will mount, and that only one member can reach."""
     mounted = {name for service in stack.services for name in service.volumes}
     # The volumes of an image's VOLUME paths are not in `Service.volumes` before the instance exists.
@@ -211,7 +211,7 @@ def kept_volumes(stack: Stack, site: Site) -> list[Json]:
     return found
 
 
-def members(stack: Stack, site: Site) -> set[str]:
+def members(stack: Stack, site: ProjectObjects) -> set[str]:
     """Return the members that have a part of a stack. With none, the cluster may choose."""
     parts = [*owned_instances(stack.owner, site).values(), *kept_volumes(stack, site)]
     parts += [site.volumes[volume.name] for volume in stack.bound.values() if volume.name in site.volumes]
@@ -221,7 +221,7 @@ def members(stack: Stack, site: Site) -> set[str]:
     return found - {"", "none"}
 
 
-def _conflicts(stack: Stack, site: Site) -> list[str]:
+def _conflicts(stack: Stack, site: ProjectObjects) -> list[str]:
     problems = []
     for kind, names, present in (
         ("instance", [service.instance for service in stack.services if not service.is_one_off], site.instances),
@@ -251,7 +251,7 @@ def _conflicts(stack: Stack, site: Site) -> list[str]:
     return problems
 
 
-def _second_writers(stack: Stack, site: Site) -> list[str]:
+def _second_writers(stack: Stack, site: ProjectObjects) -> list[str]:
     """Return a problem for each new service that would write where an orphan does, as after a renaming.
 
     A database does not notice the lock of a server in another container, and the two would corrupt its files.
@@ -273,7 +273,7 @@ def _second_writers(stack: Stack, site: Site) -> list[str]:
     ]
 
 
-def _abandoned_copies(stack: Stack, site: Site) -> list[str]:
+def _abandoned_copies(stack: Stack, site: ProjectObjects) -> list[str]:
     """Return a problem for each mount that would change from its data to a new copy, as after a renaming.
 
     The local files lack what the service has written, so it would return to the state of its first day.
@@ -301,7 +301,7 @@ def _abandoned_copies(stack: Stack, site: Site) -> list[str]:
     return problems
 
 
-def inactive_user(stack: Stack, site: Site, volume: str) -> str:
+def inactive_user(stack: Stack, site: ProjectObjects, volume: str) -> str:
     """Return a service of an inactive profile that has last mounted a volume, or ""."""
     services = (service for service, _path in last_mounts(stack.owner, site, site.volumes[volume]))
     return next((service for service in services if stack.owner.instance_name(service) in stack.inactive), "")
@@ -313,7 +313,7 @@ def has_completed(instance: Json) -> bool:
     return is_stopped and instance["state"].get("exit_status") == 0 and PENDING not in instance["config"]
 
 
-def _pull_steps(stack: Stack, site: Site) -> list[Step]:
+def _pull_steps(stack: Stack, site: ProjectObjects) -> list[Step]:
     """Return the pulls that come before anything is interrupted. The creation of an instance pulls by itself."""
     references = (
         service.image
@@ -338,7 +338,7 @@ def sees_edits(volume: Volume, devices: Devices) -> bool:
     return any(edits.is_within(edit.path, path) for path in mounted for edit in changes)
 
 
-def _volume_steps(stack: Stack, site: Site) -> list[Step]:
+def _volume_steps(stack: Stack, site: ProjectObjects) -> list[Step]:
     steps = []
     for name, volume in stack.volumes.items():
         source = volume.content.path if volume.content else ""
@@ -355,7 +355,7 @@ def _volume_steps(stack: Stack, site: Site) -> list[Step]:
     return steps
 
 
-def _service_steps(stack: Stack, service: Service, site: Site, restarted: set[str]) -> list[Step]:
+def _service_steps(stack: Stack, service: Service, site: ProjectObjects, restarted: set[str]) -> list[Step]:
     """Return the steps for one service.
 
     Args:
@@ -387,7 +387,7 @@ def _service_steps(stack: Stack, service: Service, site: Site, restarted: set[st
     return steps + (start if must_start else [])
 
 
-def up(stack: Stack, site: Site, *, remove_orphans: bool = False) -> list[Step]:
+def up(stack: Stack, site: ProjectObjects, *, remove_orphans: bool = False) -> list[Step]:
     """Return the steps that bring up a stack, in their order.
 
     Raises:
@@ -432,13 +432,13 @@ def up(stack: Stack, site: Site, *, remove_orphans: bool = False) -> list[Step]:
     return steps + [step for step in _cleanup(owner, site, with_data=False) if step.name not in keep]
 
 
-def orphans(stack: Stack, site: Site) -> dict[str, Json]:
+def orphans(stack: Stack, site: ProjectObjects) -> dict[str, Json]:
     """Return the stack's instances whose services are no longer in the file."""
     wanted = {service.instance for service in stack.services} | stack.inactive
     return {name: instance for name, instance in owned_instances(stack.owner, site).items() if name not in wanted}
 
 
-def unused_volumes(stack: Stack, site: Site) -> list[str]:
+def unused_volumes(stack: Stack, site: ProjectObjects) -> list[str]:
     """Return the stack's volumes with data that nothing mounts once the plan has been carried out."""
     used = {name for service in stack.services for name in service.volumes}
     for instance in site.instances.values():
@@ -458,7 +458,7 @@ def unused_volumes(stack: Stack, site: Site) -> list[str]:
     )
 
 
-def _forward_steps(stack: Stack, site: Site) -> list[Step]:
+def _forward_steps(stack: Stack, site: ProjectObjects) -> list[Step]:
     steps = []
     wanted = stack.forward
     present = None
@@ -488,11 +488,11 @@ def bound_ports(forward: Json) -> list[Json]:
     return [{key: value for key, value in port.items() if key != "target_address"} for port in forward["ports"]]
 
 
-def _all_forwards(owner: Owner, site: Site) -> list[Json]:
+def _all_forwards(owner: Owner, site: ProjectObjects) -> list[Json]:
     return [forward for forward in site.forwards if owner.owns(forward) or _is_from_protect(owner, site, forward)]
 
 
-def networks_in_use(owner: Owner, site: Site) -> dict[str, list[str]]:
+def networks_in_use(owner: Owner, site: ProjectObjects) -> dict[str, list[str]]:
     """Return the names of the instances, profiles and forwards that keep each of a stack's networks, by network.
 
     Deleting a network would delete the forwards that the user has added to it.
@@ -509,7 +509,7 @@ def networks_in_use(owner: Owner, site: Site) -> dict[str, list[str]]:
     return found
 
 
-def _cleanup(owner: Owner, site: Site, *, with_data: bool) -> list[Step]:
+def _cleanup(owner: Owner, site: ProjectObjects, *, with_data: bool) -> list[Step]:
     volumes = (
         volume for volume in site.volumes.values() if owner.owns(volume) and (with_data or COPY in volume["config"])
     )
@@ -521,7 +521,7 @@ def _cleanup(owner: Owner, site: Site, *, with_data: bool) -> list[Step]:
     ]
 
 
-def down(owner: Owner, site: Site, *, with_data: bool, external: Collection[str] = ()) -> list[Step]:
+def down(owner: Owner, site: ProjectObjects, *, with_data: bool, external: Collection[str] = ()) -> list[Step]:
     """Return the steps that delete a stack, in their order.
 
     Volumes with data are deleted only `with_data`, and never the `external` ones, even if the stack has created them.

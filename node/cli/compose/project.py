@@ -13,7 +13,7 @@ from lxdnode.drivers.oci.invocation import MAX_DATABASE_SIZE
 from lxdnode.node.cli import protect
 from lxdnode.node.cli.client import ApiError, Client
 from lxdnode.node.cli.compose import plan
-from lxdnode.node.cli.compose.model import GRACE, Json, Owner, Site
+from lxdnode.node.cli.compose.model import GRACE, Json, Owner, ProjectObjects
 from lxdnode.node.cli.oci_images import image_source
 from lxdnode.node.cli.output import progress
 
@@ -72,7 +72,7 @@ class Project:
         """Set keys of an instance. An empty value unsets a key."""
         self.client.request("PATCH", self.url("instances", instance), {"config": keys})
 
-    def set_volume_keys(self, site: Site, volume: Json, keys: Mapping[str, str]) -> None:
+    def set_volume_keys(self, site: ProjectObjects, volume: Json, keys: Mapping[str, str]) -> None:
         """Set keys of a custom volume of `site`. An empty value unsets a key."""
         member = site.member and volume["location"]
         url = self.url("storage-pools", volume["pool"], "volumes", "custom", volume["name"], target=member)
@@ -129,7 +129,7 @@ class Project:
             if self.client.exists(url):
                 raise
 
-    def observe(self) -> Site:
+    def observe(self) -> ProjectObjects:
         """Return what the project has."""
         owns = self.owner.owns
         server = self.client.request("GET", "/1.0")
@@ -159,9 +159,9 @@ class Project:
             if name in used and network["type"] == "overlay":
                 for lease in sorted(self.get("networks", name, "leases"), key=lambda lease: lease["address"]):
                     addresses.setdefault((name, lease["hostname"]), []).append(lease["address"])
-        is_protected = plan.is_protected(self.owner, Site(instances=instances))
+        is_protected = plan.is_protected(self.owner, ProjectObjects(instances=instances))
         problems = () if is_protected else protect.failover_problems(self.client, self.owner.project, [pool])
-        return Site(
+        return ProjectObjects(
             project=self.get("projects", self.owner.project)["config"],
             profile=profile,
             pool=self.get("storage-pools", pool) if pool else {},

@@ -19,8 +19,8 @@ from lxdnode.node.cli.compose.model import (
     Dependency,
     Json,
     Owner,
+    ProjectObjects,
     Service,
-    Site,
     Stack,
     is_awaited_job,
 )
@@ -68,7 +68,7 @@ def check_names(known: Collection[str], names: Collection[str]) -> None:
             raise ApiError(f'The file has no service "{name}". Name one of: {", ".join(sorted(known))}')
 
 
-def named(stack: Stack, site: Site, names: Collection[str], *, with_needed: bool) -> Stack:
+def named(stack: Stack, site: ProjectObjects, names: Collection[str], *, with_needed: bool) -> Stack:
     """Return the part of a stack for the services with some names, or all of it if there are no names."""
     if not names:
         instances = {service.instance for service in stack.services}
@@ -78,7 +78,7 @@ def named(stack: Stack, site: Site, names: Collection[str], *, with_needed: bool
     return narrowed(stack, site, [service for service in stack.services if service.name in chosen])
 
 
-def narrowed(stack: Stack, site: Site, services: Sequence[Service]) -> Stack:
+def narrowed(stack: Stack, site: ProjectObjects, services: Sequence[Service]) -> Stack:
     """Return a stack with only some services and what they use. The other services and their ports are left alone."""
     instances = {service.instance for service in services}
     left = {service.instance for service in stack.services} - instances
@@ -97,7 +97,7 @@ def narrowed(stack: Stack, site: Site, services: Sequence[Service]) -> Stack:
     )
 
 
-def _narrowed_forward(stack: Stack, site: Site, instances: Set[str], left: Set[str]) -> Json | None:
+def _narrowed_forward(stack: Stack, site: ProjectObjects, instances: Set[str], left: Set[str]) -> Json | None:
     """Return a forward with the wanted ports of some instances, and the present ports of those `left` alone."""
     present = next(iter(plan.own_forwards(stack.owner, site)), None)
     ports = [port for port in plan.bound_ports(present) if port.get("target_instance") in left] if present else []
@@ -108,7 +108,7 @@ def _narrowed_forward(stack: Stack, site: Site, instances: Set[str], left: Set[s
     return {key: base[key] for key in ("network", "listen_address", "config")} | {"ports": ports}
 
 
-def for_run(stack: Stack, site: Site, service: Service, instance: str, *, with_needed: bool) -> Stack:
+def for_run(stack: Stack, site: ProjectObjects, service: Service, instance: str, *, with_needed: bool) -> Stack:
     """Return the part of a stack that `compose run` needs. Its last service is the one-off with the name `instance`.
 
     A service that has no instance gets a stopped one if nothing else would mount its data. Only then is that data
@@ -127,7 +127,7 @@ def for_run(stack: Stack, site: Site, service: Service, instance: str, *, with_n
     return narrowed(stack, site, [*services, one_off])
 
 
-def _is_unfinished(service: Service, site: Site) -> bool:
+def _is_unfinished(service: Service, site: ProjectObjects) -> bool:
     """Return whether the instance of a service has been created, but has not got its volumes yet."""
     config = site.instances.get(service.instance, {}).get("config", {})
     return UNFINISHED in json.loads(config.get(KEYS) or "[]")
@@ -162,7 +162,7 @@ def as_one_off(stack: Stack, service: Service, instance: str) -> Service:
     )
 
 
-def as_deployed(owner: Owner, site: Site) -> Stack:
+def as_deployed(owner: Owner, site: ProjectObjects) -> Stack:
     """Return a stack with the services that have instances, and with only what their start needs."""
     instances = list(plan.owned_instances(owner, site).values())[::-1]
     dependencies = [_recorded_dependencies(instance) for instance in instances]

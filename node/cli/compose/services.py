@@ -12,7 +12,7 @@ from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.compose import plan, selection
 from lxdnode.node.cli.compose.executor import Executor
-from lxdnode.node.cli.compose.model import COPY, INACTIVE, SERVICE, SOURCE, Json, Owner, Service, Site, Stack
+from lxdnode.node.cli.compose.model import COPY, INACTIVE, SERVICE, SOURCE, Json, Owner, ProjectObjects, Service, Stack
 from lxdnode.node.cli.compose.plan import Step
 from lxdnode.node.cli.compose.project import Project
 from lxdnode.node.cli.compose.target import Target, with_target
@@ -21,7 +21,7 @@ from lxdnode.node.cli.logs import read_output
 from lxdnode.node.cli.output import echo, endpoint_cells, escape_unprintable, format_option, show
 
 
-def _observe(target: Target, services: Sequence[str]) -> tuple[Stack, Site]:
+def _observe(target: Target, services: Sequence[str]) -> tuple[Stack, ProjectObjects]:
     """Return the stack as it is deployed, or raise ApiError if it or one of `services` has no instance."""
     site = target.project.observe()
     if not target.instances(site, services):
@@ -29,7 +29,7 @@ def _observe(target: Target, services: Sequence[str]) -> tuple[Stack, Site]:
     return selection.as_deployed(target.project.owner, site), site
 
 
-def _to_start(target: Target, stack: Stack, site: Site, named: Collection[str]) -> list[Service]:
+def _to_start(target: Target, stack: Stack, site: ProjectObjects, named: Collection[str]) -> list[Service]:
     """Return the named services with their dependencies, or else all that are not of an inactive profile.
 
     A job that has completed runs again only if it is named.
@@ -53,7 +53,9 @@ def _inactive_services(target: Target) -> set[str]:
     return set(files.load(target.project.owner.stack)[INACTIVE])
 
 
-def _carry_out(target: Target, stack: Stack, site: Site, stops: Sequence[Service], starts: Sequence[Service]) -> None:
+def _carry_out(
+    target: Target, stack: Stack, site: ProjectObjects, stops: Sequence[Service], starts: Sequence[Service]
+) -> None:
     steps = [Step("stop", "instance", service.instance) for service in reversed(stops)]
     steps += [Step("start", "instance", service.instance) for service in starts]
     executor = Executor(target.project)
@@ -133,7 +135,7 @@ def ps(target: Target, with_one_offs: bool, style: str, services: tuple[str, ...
     show(rows, ("service", "instance", "status", "health", *in_cluster, "ports"), style)
 
 
-def _row(site: Site, instance: Json) -> Json:
+def _row(site: ProjectObjects, instance: Json) -> Json:
     state = instance.get("state", {})
     status = instance["status"]
     if status == "Stopped" and (state.get("failure") or {}).get("is_restarting"):

@@ -29,7 +29,7 @@ from lxdnode.node.cli import remotes
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.compose import deployment, selection
 from lxdnode.node.cli.compose.executor import Executor
-from lxdnode.node.cli.compose.model import Json, Service, Site, Stack
+from lxdnode.node.cli.compose.model import Json, ProjectObjects, Service, Stack
 from lxdnode.node.cli.compose.project import POLL_INTERVAL, Project
 from lxdnode.node.cli.compose.target import Target, with_target
 from lxdnode.node.cli.output import echo, escape_unprintable, yes_option
@@ -111,7 +111,7 @@ def run(
     name = f"{project.owner.instance_name(service)[:52]}-run-{secrets.token_hex(3)}"
     original = Service(name=service, instance="")
 
-    def select(stack: Stack, site: Site) -> Stack:
+    def select(stack: Stack, site: ProjectObjects) -> Stack:
         nonlocal original
         selection.check_names([found.name for found in stack.services], [service])
         original = next(found for found in stack.services if found.name == service)

@@ -12,7 +12,7 @@ from lxdnode.node.cli.arguments import project_option
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.compose import plan
 from lxdnode.node.cli.compose.files import Files
-from lxdnode.node.cli.compose.model import SERVICE, Json, Owner, Site
+from lxdnode.node.cli.compose.model import SERVICE, Json, Owner, ProjectObjects
 from lxdnode.node.cli.compose.project import Project
 from lxdnode.node.cli.daemon import directory_option
 
@@ -26,7 +26,7 @@ class Target:
     project: Project
     files: Callable[[], Files]
 
-    def instances(self, site: Site, services: Sequence[str] = ()) -> list[Json]:
+    def instances(self, site: ProjectObjects, services: Sequence[str] = ()) -> list[Json]:
         """Return the instances of some services, or of all by name. Raises ApiError if a service has none."""
         found = plan.owned_instances(self.project.owner, site).values()
         owned = {instance["config"].get(SERVICE, instance["name"]): instance for instance in found}

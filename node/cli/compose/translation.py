@@ -30,9 +30,9 @@ from lxdnode.node.cli.compose.model import (
     Dependency,
     Json,
     Options,
+    ProjectObjects,
     Refused,
     Service,
-    Site,
     Stack,
     is_awaited_job,
 )
@@ -41,7 +41,7 @@ from lxdnode.node.cli.compose.mounts import Mounts
 _MIN_RESTRICTED_INTERVAL = 5
 
 
-def translate(document: Json, options: Options, site: Site, files: LocalFiles) -> Stack:
+def translate(document: Json, options: Options, site: ProjectObjects, files: LocalFiles) -> Stack:
     """Return what the stack should consist of, or raise `Refused`."""
     return _Translation(document, options, site, files).stack()
 
@@ -60,7 +60,7 @@ def _memberships(service: Json) -> dict[str, Json]:
 class _Translation:
     """Collects the objects, problems and notes of one translation."""
 
-    def __init__(self, document: Json, options: Options, site: Site, files: LocalFiles) -> None:
+    def __init__(self, document: Json, options: Options, site: ProjectObjects, files: LocalFiles) -> None:
         self._document = document
         self._services: dict[str, Json] = document["services"]
         self._options = options

@@ -37,7 +37,7 @@ from lxdnode.node.records.instances import (
 )
 from lxdnode.node.records.profiles import PROFILES
 from lxdnode.node.records.projects import PROFILES_FEATURE, VOLUMES_FEATURE, effective_project
-from lxdnode.node.records.trash import Contents, Entry
+from lxdnode.node.records.trash import Contents, TrashedObject
 from lxdnode.node.state import Node
 from lxdnode.node.storage import disks, volumes_db
 from lxdnode.node.storage.manager import Storage
@@ -167,7 +167,7 @@ class Undelete:
                 self._storage.volumes.reserve_from_trash(tx, project, id, "")
                 result.volumes[id] = entry.name
 
-    def _reserve(self, tx: Tx, request: Request, operation: str) -> tuple[Entry, list[str]]:
+    def _reserve(self, tx: Tx, request: Request, operation: str) -> tuple[TrashedObject, list[str]]:
         """Write the pending record of an instance, with all the checks of a new one. Return its entry and warnings."""
         project, id = request.project, request.id
         entry, contents = trash.begin_restore(tx, project, id, self._node.member)

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
 from lxdnode.drivers.errors import DriverError, with_remedy
-from lxdnode.drivers.linux.files import Attributes, Entry, Status
+from lxdnode.drivers.linux.files import Attributes, ListedFile, Status
 from lxdnode.drivers.sftp.client import Client
 from lxdnode.node.errors import Forbidden, NodeError, NotFound
 from lxdnode.node.instances.running.runner import Runner
@@ -50,7 +50,7 @@ class GuestFile:
                 content += data
             raise OSError(errno.EFBIG, "It is much larger than its reported size. Use lxc exec")
 
-    async def entries(self, limit: int) -> tuple[list[Entry], int]:
+    async def entries(self, limit: int) -> tuple[list[ListedFile], int]:
         """Like `Root.entries`, for the directory at this path."""
         directory = self._path.rstrip("/")
         found = []
@@ -60,7 +60,7 @@ class GuestFile:
                 with suppress(OSError):  # It has just been deleted.
                     path = f"{directory}/{name}"
                     status = await client.status(path)
-                    entry = Entry(name, status, "", status.type == "directory")
+                    entry = ListedFile(name, status, "", status.type == "directory")
                     if status.type == "symlink":
                         with suppress(OSError):  # The link is dangling.
                             entry = entry._replace(target=(await client.read_link(path)).decode(errors="replace"))

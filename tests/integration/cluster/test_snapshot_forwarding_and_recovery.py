@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 import trio
 
-from lxdnode.drivers.linux.idmap import Entry, encode
+from lxdnode.drivers.linux.idmap import IdMapEntry, encode
 from lxdnode.node.instances.intents import SHIFTS, SNAPSHOTS, SnapshotIntent
 from lxdnode.node.machinery.local_state import LocalState
 from lxdnode.node.records import instances as records
@@ -174,7 +174,7 @@ def test_shift_record_of_other_members_container_is_dropped(cluster: Cluster, na
     _kill_once_persisted(former)
     id = View(recovery.read(former.directory / "raft").state).get_by_name(records.INSTANCES, name)[0]
     notes = LocalState(former.directory / "notes")
-    trio.run(notes.put, SHIFTS, id, ShiftIntent("[]", encode((Entry(True, True, 100000, 0, 65536),))))
+    trio.run(notes.put, SHIFTS, id, ShiftIntent("[]", encode((IdMapEntry(True, True, 100000, 0, 65536),))))
     former.start().wait_ready()
     assert notes.names(SHIFTS) == []
 

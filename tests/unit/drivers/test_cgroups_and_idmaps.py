@@ -12,7 +12,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.hardware import memory
 from lxdnode.drivers.linux import cgroup, idmap, limits
 from lxdnode.drivers.linux.cgroup import ContainerCgroups, Layout, Setting, detect
-from lxdnode.drivers.linux.idmap import Entry, Range
+from lxdnode.drivers.linux.idmap import IdMapEntry, Range
 
 V1 = Layout({name: Path("/cg", name) for name in ("cpu", "memory", "pids", "cpuset", "freezer")}, None, frozenset())
 V2 = Layout({}, Path("/cg"), frozenset({"cpu", "memory", "pids", "cpuset"}))
@@ -238,7 +238,7 @@ def test_raw_idmap_entry_changes_only_its_range(first: int, length: int, kind: s
 
 def test_raw_idmap_host_id_must_be_outside_subid_range() -> None:
     with pytest.raises(ValueError, match="^Host id is in the range of subids"):
-        idmap.insert(Range(1000, 100).full_map(), [Entry(True, False, 1050, 5, 1)])
+        idmap.insert(Range(1000, 100).full_map(), [IdMapEntry(True, False, 1050, 5, 1)])
 
 
 @pytest.mark.parametrize("base", ["", "host"])

@@ -13,10 +13,10 @@ from lxdnode.drivers.images.templating.filters import FILTERS
 from lxdnode.drivers.images.templating.tags import _TAGS, render
 from lxdnode.drivers.images.templating.values import TemplateError
 from lxdnode.drivers.linux.files import Root
-from lxdnode.drivers.linux.idmap import Entry
+from lxdnode.drivers.linux.idmap import IdMapEntry
 from tests.harness import templates
 
-OWN_IDS = (Entry(True, False, os.geteuid(), 0, 1), Entry(False, True, os.getegid(), 0, 1))
+OWN_IDS = (IdMapEntry(True, False, os.geteuid(), 0, 1), IdMapEntry(False, True, os.getegid(), 0, 1))
 """Maps container root, who gets the rendered files, to the user who runs the tests."""
 VARIABLES = {
     "name": "c1",

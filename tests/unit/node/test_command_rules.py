@@ -17,7 +17,7 @@ import yaml
 
 from lxdnode.node.cli import lxd_node, output, overview
 from lxdnode.node.cli.client import Client
-from lxdnode.node.cli.compose.model import INACTIVE, SERVICE, Owner, Service, Site, Stack
+from lxdnode.node.cli.compose.model import INACTIVE, SERVICE, Owner, ProjectObjects, Service, Stack
 from lxdnode.node.cli.compose.plan import Step
 from lxdnode.node.cli.compose.project import Project
 from lxdnode.node.tls.keypair import generate
@@ -174,7 +174,7 @@ class Shell:
 @pytest.fixture
 def shell(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Shell:
     instance = ROW | {"config": {SERVICE: NAME}, "expanded_config": {}}
-    site = Site(member=MEMBER, instances={NAME: instance})
+    site = ProjectObjects(member=MEMBER, instances={NAME: instance})
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setenv("TERM", "dumb")  # No spinner.
     monkeypatch.setenv("LXD_CONF", str(tmp_path))

@@ -13,7 +13,7 @@ from lxdnode.node import cli
 from lxdnode.node.cli.application_spec import Port
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.compose import local_files, plan, settings
-from lxdnode.node.cli.compose.edits import Comparison, Edit, Entry
+from lxdnode.node.cli.compose.edits import Comparison, Edit, FileState
 from lxdnode.node.cli.compose.files import Files
 from lxdnode.node.cli.compose.local_files import Content, LocalFiles
 from lxdnode.node.cli.compose.model import (
@@ -24,8 +24,8 @@ from lxdnode.node.cli.compose.model import (
     Json,
     Options,
     Owner,
+    ProjectObjects,
     Refused,
-    Site,
     Stack,
 )
 from lxdnode.node.cli.compose.translation import translate
@@ -215,7 +215,7 @@ def test_data_of_a_bind_mount_stays_in_use_when_the_outer_mount_is_removed() -> 
     assert disks(stack_of(services, brought_up(before))) == disks(before)
 
 
-def brought_down(site: Site) -> Site:
+def brought_down(site: ProjectObjects) -> ProjectObjects:
     for volume in site.volumes.values():
         volume["config"]["user.compose.mounts"] = json.dumps(plan.last_mounts(OWNER, site, volume))
     return replace(site, instances={})
@@ -272,7 +272,7 @@ def test_volume_paths_of_the_image_get_volumes_unless_they_are_mounted() -> None
     assert sorted(disks(stack_of({"web": {"volumes": ["v:/www"]}}, site))) == ["/data", "/www"]
 
 
-def with_volume_path(site: Site, path: str) -> Site:
+def with_volume_path(site: ProjectObjects, path: str) -> ProjectObjects:
     site.instances["shop-web"]["config"]["image.oci.config"] = json.dumps({"Volumes": {path: {}}})
     return site
 
@@ -612,7 +612,7 @@ def test_path_beside_the_directory_is_shown_and_mounted_as_it_really_is(tmp_path
 INBOX = {"web": {"volumes": ["/shop/in:/in", "/shop/in/a.txt:/a:ro"]}}
 
 
-def bound_site(site: Site = SITE) -> Site:
+def bound_site(site: ProjectObjects = SITE) -> ProjectObjects:
     """Return the site after `up --bind ./in` on member m1."""
     stack = stack_of(INBOX, site, bind=("/shop/in",))
     after = brought_up(replace(stack, volumes={volume.name: volume for volume in stack.bound.values()}))
@@ -680,7 +680,7 @@ def test_edit_restarts_only_the_services_that_mount_the_file() -> None:
     services = {"all": {"volumes": ["/shop/a:/a"]}, "part": {"volumes": ["/shop/a/b:/b"]}, "job": {}}
     stack = stack_of(services)
     site = brought_up(stack)
-    comparison = Comparison([Edit("bb", None, Entry("file"))])
+    comparison = Comparison([Edit("bb", None, FileState("file"))])
     edited = replace(stack, volumes={name: replace(one, comparison=comparison) for name, one in stack.volumes.items()})
     steps = plan.up(edited, site)
     assert outline(steps) == ["change volume", "restart shop-all"]

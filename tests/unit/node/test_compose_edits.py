@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from lxdnode.node.cli.compose import edits, local_files
-from lxdnode.node.cli.compose.edits import Choice, Comparison, Entry
+from lxdnode.node.cli.compose.edits import Choice, Comparison, FileState
 from lxdnode.node.cli.compose.local_files import Content, LocalFiles
 
 
-def tree(text: str, origin: str = "here") -> dict[str, Entry]:
+def tree(text: str, origin: str = "here") -> dict[str, FileState]:
     """Parse words such as `a/b=CONTENT`, `a=CONTENT:UID:MODE`, `a=@TARGET` and `a/`. A lone `-` is no tree at all."""
-    directory = Entry("directory", origin=origin)
+    directory = FileState("directory", origin=origin)
     found = {} if text == "-" else {"": directory}
     for word in text.removeprefix("-").split():
         path, _, value = word.partition("=")
@@ -22,16 +22,16 @@ def tree(text: str, origin: str = "here") -> dict[str, Entry]:
         content, uid, mode = (value if ":" in value else f"{value}:0:644").split(":")
         if value:
             kind = "symlink" if content.startswith("@") else "file"
-            found[path] = Entry(kind, content, 1, int(uid), 0, int(mode, 8), origin=origin)
+            found[path] = FileState(kind, content, 1, int(uid), 0, int(mode, 8), origin=origin)
     return found
 
 
 def compare(
-    record: Mapping[str, Entry], local: str, volume: str, choices: Mapping[str, Choice], origin: str = "here"
+    record: Mapping[str, FileState], local: str, volume: str, choices: Mapping[str, Choice], origin: str = "here"
 ) -> Comparison:
     present = tree(volume)
 
-    def observe(path: str, _size: int, with_names: bool) -> Entry | None:
+    def observe(path: str, _size: int, with_names: bool) -> FileState | None:
         names = tuple(other.rpartition("/")[2] for other in present if other and other.rpartition("/")[0] == path)
         return present[path]._replace(names=names if with_names else ()) if path in present else None
 

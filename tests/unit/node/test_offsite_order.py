@@ -10,7 +10,7 @@ import pytest
 from lxdnode.node.offsite_backups import catalog
 from lxdnode.node.offsite_backups.catalog import Found
 from lxdnode.node.offsite_backups.coverage import RETRY_INTERVAL, next_attempt
-from lxdnode.node.offsite_backups.manifest import Entry, SavedCluster, SavedObject
+from lxdnode.node.offsite_backups.manifest import ListedBackup, SavedCluster, SavedObject
 from lxdnode.node.offsite_backups.recovery_plan import Planner
 from lxdnode.node.records.offsite_backups import (
     TARGETS,
@@ -79,9 +79,9 @@ async def test_time_in_the_future_delays_nothing(schedule: str, ahead: float, ha
 
 
 def test_recovery_tells_deleted_from_new_instances_by_the_sequence() -> None:
-    def entry(name: str, sequence: int, at: float) -> Entry:
+    def entry(name: str, sequence: int, at: float) -> ListedBackup:
         backup = Backup(id=f"{name}{sequence}", sequence=sequence, created_at=at, location="m1")
-        return Entry("cluster", Series(subject=name, project="default", name=name), backup, [])
+        return ListedBackup("cluster", Series(subject=name, project="default", name=name), backup, [])
 
     entries = [entry("deleted", 1, 900), entry("kept", 2, 900), entry("kept", 3, 10), entry("new", 5, 10)]
     saved = SavedCluster(["m1"], [], [SavedObject("instance", "kept", "default", "kept")])
@@ -93,7 +93,7 @@ def test_recovery_restores_the_volume_of_a_group_first_and_once() -> None:
     group = [InstanceRef(id=name, name=name, was_running=name == "php") for name in ("web", "php", "deleted")]
     volume = VolumeRef(id="v", project="default", pool="fast", name="html")
     backup = Backup(id="b", sequence=1, location="m1", volumes=[volume], group=group)
-    entries = [Entry("cluster", *listed, []) for listed in listings(Series(project="default"), backup)]
+    entries = [ListedBackup("cluster", *listed, []) for listed in listings(Series(project="default"), backup)]
     objects = [SavedObject("instance", name, "default", name) for name in ("web", "php")]
     saved = SavedCluster(["m1"], [], [*objects, SavedObject("volume", "v", "default", "html", "fast", "m1")])
     steps = Planner(None, {"m1": "m1"}, saved, Backup(sequence=2)).plan(entries).steps

@@ -8,7 +8,7 @@ import pytest
 from lxdnode.drivers.storage.base import Kind, Resources, Volume
 from lxdnode.drivers.storage.usage import Category
 from lxdnode.drivers.storage.zfs import space
-from lxdnode.drivers.storage.zfs.ownership import Entry
+from lxdnode.drivers.storage.zfs.ownership import ZfsObject
 from lxdnode.node.members.members import Members, local_report
 from lxdnode.node.storage.pool_contents import Attempt, categorize, describe, summarize
 
@@ -101,5 +101,5 @@ def test_zfs_clone_takes_over_what_it_uses_of_its_origin(
     entries = []
     for name, _category, own, old, referenced, origin in datasets:
         values = {"usedbydataset": str(own), "usedbysnapshots": str(old), "referenced": str(referenced)}
-        entries.append(Entry(name, True, values | ({"origin": f"{origin}@1"} if origin else {})))
+        entries.append(ZfsObject(name, True, values | ({"origin": f"{origin}@1"} if origin else {})))
     assert +space.by_category(entries, {name: category for name, category, *_ in datasets}) == expected

@@ -23,7 +23,7 @@ from lxdnode.node.projects import db as project_db
 from lxdnode.node.projects import trash
 from lxdnode.node.records.instances import SNAPSHOTS, expand
 from lxdnode.node.records.projects import project_id
-from lxdnode.node.records.trash import CONTENTS, Contents, Entry
+from lxdnode.node.records.trash import CONTENTS, Contents, TrashedObject
 from lxdnode.node.store.tables import Tx
 from tests.harness.fakes.container_db import HOST
 from tests.harness.fakes.forward_db import Site
@@ -159,7 +159,9 @@ def test_trash_entry_has_all_of_its_snapshots_at_each_step_to_a_new_id(site: Sit
 
     def insert(tx: Tx) -> None:
         project = project_id(tx, "default") or ""
-        trash.insert(tx, "old", Entry("instance", "pg", project, "p1", 1, "trash-1", 0, "", inf, in_transit=False))
+        trash.insert(
+            tx, "old", TrashedObject("instance", "pg", project, "p1", 1, "trash-1", 0, "", inf, in_transit=False)
+        )
         tx.put(CONTENTS, "old", Contents())
         for key in "abc":
             tx.put(SNAPSHOTS, key, snapshot, "old")

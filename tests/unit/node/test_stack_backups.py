@@ -10,7 +10,7 @@ from lxdnode.node.instances.db import InstanceSpec
 from lxdnode.node.offsite_backups import catalog, coverage, stack_copy
 from lxdnode.node.offsite_backups.coverage import schedule_in_stack
 from lxdnode.node.offsite_backups.manifest import (
-    Entry,
+    ListedBackup,
     Manifest,
     SavedCluster,
     SavedInstance,
@@ -61,10 +61,12 @@ def test_recovery_takes_a_stack_from_its_newest_backup_onto_one_member() -> None
     older = backup_of(["db", "old"], 1, location="m2")
     newest = Backup(id="b2", sequence=2, location="m1", volumes=[rows], group=backup_of(["db", "web"], 2).group)
     entries = [
-        Entry("c", *pair, []) for backup in (older, newest) for pair in listings(Series(project="default"), backup)
+        ListedBackup("c", *pair, [])
+        for backup in (older, newest)
+        for pair in listings(Series(project="default"), backup)
     ]
     alone = Backup(id="b3", sequence=3, location="m1", volumes=[rows])
-    entries.append(Entry("c", Series(kind="volume", subject="v", project="default"), alone, []))
+    entries.append(ListedBackup("c", Series(kind="volume", subject="v", project="default"), alone, []))
     objects = [SavedObject("instance", name, "default", name) for name in ("db", "web", "old")]
     saved = SavedCluster(["m1", "m2"], [], [*objects, SavedObject("volume", "v", "default", "rows", "fast", "m1")])
     steps = Planner(None, {"m1": "m1", "m2": "m2"}, saved, Backup(sequence=4)).plan(entries).steps

@@ -12,7 +12,7 @@ from lxdnode.node.records.instances import INSTANCES, STATUS, Instance, Status
 from lxdnode.node.records.members import MEMBERS, Member
 from lxdnode.node.records.projects import project_id
 from lxdnode.node.records.storage import VOLUMES, Volume, VolumePhase, name_index
-from lxdnode.node.records.trash import Entry
+from lxdnode.node.records.trash import TrashedObject
 from lxdnode.node.store.tables import Tx
 from tests.harness.fakes.container_db import ContainerDatabase
 
@@ -25,7 +25,7 @@ def with_entries(count: int, limit: str) -> ContainerDatabase:
         project_db.create(tx, "p", "", {"limits.disk": limit})
         for id in map(str, range(count)):
             owner = str(project_id(tx, "p"))
-            entry = Entry("volume", id, owner, "p1", 1, id, int(id), "", math.inf, 10**6, in_transit=False)
+            entry = TrashedObject("volume", id, owner, "p1", 1, id, int(id), "", math.inf, 10**6, in_transit=False)
             trash.insert(tx, id, entry)
 
     database = ContainerDatabase()

@@ -104,7 +104,7 @@ class _Metrics(msgspec.Struct):
 
 
 T = TypeVar("T")
-Entry = TypeVar("Entry", _Cpu, _Disk, _FileSystem, _Network)
+Metric = TypeVar("Metric", _Cpu, _Disk, _FileSystem, _Network)
 
 
 async def usage(agent: Agent, measured: Usage) -> Usage:
@@ -152,7 +152,7 @@ async def stats(agent: Agent) -> Stats:
     )
 
 
-def _named(entries: list[Entry] | Mapping[str, Entry] | None, limit: int = _MAX_ITEMS) -> list[tuple[str, Entry]]:
+def _named(entries: list[Metric] | Mapping[str, Metric] | None, limit: int = _MAX_ITEMS) -> list[tuple[str, Metric]]:
     if isinstance(entries, list):
         return [(entry.device, entry) for entry in entries[:limit]]
     return list(islice((entries or {}).items(), limit))
