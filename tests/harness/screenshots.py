@@ -13,7 +13,7 @@ from playwright.sync_api import Browser, expect
 from scripts.lib.busybox import assemble, find_busybox, unified
 from tests.harness import failover, lxcfs
 from tests.harness.browser import LAPTOP, PHONE, THEMES, Ui, chromium, page_paths
-from tests.harness.daemons import Cluster, Daemon
+from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.manual import MANUAL
 from tests.harness.restricted import Client
 from tests.harness.source_tutorial import source_tutorial
@@ -101,10 +101,13 @@ def _take_for_manual(ui: Ui, tutorial: Tutorial, alpha: Daemon) -> None:
     tutorial.run("alpha", _MORE_INSTANCES)
     for name, (_target, description) in _INSTANCES.items():
         alpha.patch(f"/1.0/instances/{name}", {"description": description})
+    # All members show the load of this host, which has just launched their instances.
+    within(120, "the host is no longer busy", lambda: os.getloadavg()[0] < 0.7 * (os.cpu_count() or 1))
     ui.load("/home")
     ui.button("Hide").click()
     expect(ui.page.get_by_text("Protected", exact=True)).to_have_count(len(_PROTECTED) + 1)  # And the stack.
     _save_for_manual(ui, "home", 800)
+    tutorial.run("alpha", "lxc network forward delete overlay0 192.0.2.101")
     tutorial.run("alpha", "lxc delete --force db cache shop-db shop-web; lxd-node trash empty --yes")
 
     tutorial.follow("Move it", "Bring the server back")
