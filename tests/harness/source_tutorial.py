@@ -1,6 +1,8 @@
 """The tutorial's three servers as daemons that run from the source tree, in network namespaces."""
 
+import json
 import os
+import shlex
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -30,6 +32,14 @@ class SourceServer:
         self.member.start()
 
 
+def _trust(images: dict[str, str], directory: Path) -> dict[str, str]:
+    """Return the replacement that trusts the registry before the first launch. skopeo does not get SSL_CERT_FILE."""
+    registry = images["launch nginx"].removeprefix("launch ").removesuffix("/nginx")
+    login = json.dumps({"certificate": (directory / "web/web.crt").read_text()})
+    launch = "lxd-node launch nginx web"
+    return {launch: f"lxd-node query -X PUT /1.0/registries/{registry} -d {shlex.quote(login)}\n{launch}"}
+
+
 @contextmanager
 def source_tutorial(cluster: Cluster, directory: Path) -> Iterator[Tutorial]:
     """Start a cluster's daemons uninitialized, and the image and backup servers with their files in `directory`."""
@@ -44,7 +54,7 @@ def source_tutorial(cluster: Cluster, directory: Path) -> Iterator[Tutorial]:
             backup_server(workstation, directory / "sftp") as backups,
         ):
             identity = {"~/.ssh/id_ed25519": str(directory / "sftp/identity")}
-            yield Tutorial(servers, workstation, images | backups | identity | SMALL_POOLS)
+            yield Tutorial(servers, workstation, _trust(images, directory) | images | backups | identity | SMALL_POOLS)
         cluster[1].lxc("stop", "--all", "--force", check=False)  # A guest that is still booting ignores a shutdown.
     finally:
         cluster.stop()
