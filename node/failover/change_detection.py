@@ -1,4 +1,4 @@
-"""Find out whether volumes have changed since their last replication, with one check of a pool for many callers."""
+"""Find out whether volumes have changed since their last replication. One check of a pool serves many callers."""
 
 from collections import defaultdict
 from collections.abc import Set
@@ -16,7 +16,7 @@ class _Batch:
 
 
 class ChangeDetector:
-    """Merges the questions that arrive while a pool is being checked into the next check."""
+    """Checks pools for changes. All callers that arrive during a check of a pool share the next check."""
 
     def __init__(self) -> None:
         self._waiting: dict[str, _Batch] = {}

@@ -37,19 +37,19 @@ from lxdnode.node.store.tables import Table, Tx, View
 
 
 class DataCopy(msgspec.Struct):
-    """A copy of the data of an instance, or of a group of instances, that they do not use.
+    """Data that belongs to an instance or a group of instances, but is not in use: diverged data or an old replica.
 
     Attributes:
-        name: Identifies it within the project.
-        instances: The present names of the instances, or their last ones.
-        stack: The stack to which they belonged when the data diverged, or "".
-        location: The member that has it.
-        since: Diverged data holds the writes from this time on, which the instance lacks. Null for a replica, or if
+        name: The name of the copy, which is unique in its project.
+        instances: The present names of the instances. A deleted instance is listed with its last name.
+        stack: The stack to which the instances belonged when the data diverged, or "".
+        location: The member that stores the copy.
+        since: For diverged data, the time of the first write that the running instance lacks. Null for a replica, or if
             the time is unknown.
-        until: It holds no later write.
-        opens_as: The names of the instances that diverged data becomes when it is opened.
-        volumes: The names that its custom volumes get when it is opened.
-        problem: Why it cannot be used at the moment, or "".
+        until: The copy contains no write after this time.
+        opens_as: The names of the new instances that are created when the diverged data is opened.
+        volumes: The names that the custom volumes get when the diverged data is opened.
+        problem: Why the copy cannot be used at the moment, or "".
     """
 
     name: str
@@ -67,7 +67,10 @@ class DataCopy(msgspec.Struct):
 
 @dataclass(frozen=True)
 class Part:
-    """The record of one instance's diverged data, with its member's ID and its key. `is_kept` once it is set aside."""
+    """The record of one instance's diverged data, with its key and the ID of the member that stores the data.
+
+    `is_kept` becomes true when that member has renamed the volumes to keep them.
+    """
 
     member: int
     key: str
@@ -85,7 +88,7 @@ class Part:
 
 @dataclass(frozen=True)
 class DivergedGroup:
-    """What one failover has left of a group in a project. Users see, open and discard it as a whole."""
+    """The diverged data that one failover has left of a group of instances. Users open and discard it as a whole."""
 
     member: int
     project: str
@@ -94,7 +97,7 @@ class DivergedGroup:
 
     @property
     def is_kept(self) -> bool:
-        """Whether its member has set all of it aside."""
+        """Whether the old member has renamed all of the volumes to keep them."""
         return all(part.is_kept for part in self.parts)
 
     @property
@@ -103,12 +106,15 @@ class DivergedGroup:
 
 
 def stored(volume: VolumeRef, divergence: Divergence) -> Volume:
-    """Return the storage driver's object for one of the volumes of diverged data, once it has been set aside."""
+    """Return the storage driver's object for a volume of diverged data, under the name with which it is kept."""
     return Volume(volume.kind, db.diverged_name(volume.kind, volume.name, divergence.container, divergence.suffix))
 
 
 def all_parts(view: View) -> Iterator[Part]:
-    """Yield all records of diverged data, except those whose project is gone. A new one may have its name."""
+    """Yield all records of diverged data.
+
+    The records of a deleted project are left out, because a new project may have the same name.
+    """
     for table, member, key, record in divergences(view):
         part = Part(member, key, record, table is DIVERGED)
         current = project_id(view, part.project)
@@ -117,7 +123,7 @@ def all_parts(view: View) -> Iterator[Part]:
 
 
 def is_shown(record: Divergence, *, is_kept: bool) -> bool:
-    """Return whether a record is for volumes that hold, or may hold, writes which their instance lacks."""
+    """Return whether users see a record of diverged data. They do if it may contain writes that the instance lacks."""
     is_given_up = record.is_discarded or record.is_retired
     return bool(record.volumes) and not is_given_up and (is_kept or record.transfer == "partial")
 
@@ -212,7 +218,7 @@ def diverged_data_of(view: View, id: str, members: Members) -> list[DataCopy]:
 
 
 def check_none(view: View, action: str, *, member: int | None = None, pool: str = "") -> None:
-    """Raise Invalid if a member or a pool has diverged data. `action` says what would lose it."""
+    """Raise Invalid if a member or a pool has diverged data. `action` names the operation that would destroy it."""
     found = [data for data in listed(view) if data.member == member or any(v.pool == pool for v in data.volumes)]
     if found:
         raise Invalid(
@@ -282,7 +288,10 @@ def _missing_data(view: View, group: list[Expanded], member: int, choice: str) -
 
 
 def startable(view: View, instance: Expanded, members: Members) -> list[DataCopy]:
-    """Return the copies of an instance whose member is gone and that no replica can replace, newest first."""
+    """Return the copies from which an administrator could start an instance, newest first.
+
+    This applies to an instance whose member is gone, and which has no replica that is fit for an automatic failover.
+    """
     return [copy for _member, _choice, copy in _candidates(view, instance, members)]
 
 
@@ -305,7 +314,7 @@ def choose(view: View, instance: Expanded, members: Members, name: str) -> tuple
 
 
 def advice(view: View, instance: Expanded) -> str:
-    """Return the sentence to append to the reason why a fenced instance cannot fail over, or ""."""
+    """Return advice for an instance that is down and cannot fail over, as a sentence to append to the reason, or ""."""
     owner = instance.record.member
     has_old_replica = any(found.is_outdated for found in replica_db.group_replicas(view, groups.of(view, instance)))
     if not (has_old_replica or _with_data_of(view, instance)):
@@ -372,11 +381,11 @@ def record_kept(
 
 
 def claim(tx: Tx, project: str, name: str) -> DivergedGroup:
-    """Return diverged data that the transaction is going to open or discard.
+    """Return the diverged data with a name, for a transaction that is going to open or discard it.
 
     Raises:
-        NotFound: The project has none with this name.
-        Invalid: A forced failover is starting it.
+        NotFound: The project has no diverged data with this name.
+        Invalid: A forced failover is starting an instance from this data.
     """
     entry = find(tx.peek, project, name)
     for part in entry.parts:
@@ -389,6 +398,6 @@ def claim(tx: Tx, project: str, name: str) -> DivergedGroup:
 
 
 def discard(tx: Tx, entry: DivergedGroup) -> None:
-    """Have claimed diverged data deleted by its member, as soon as that is online."""
+    """Mark diverged data that `claim` has returned for deletion. Its member deletes the data when it is online."""
     for part in entry.parts:
         tx.put(part.table, part.key, msgspec.structs.replace(part.record, is_discarded=True), str(entry.member))

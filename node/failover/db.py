@@ -36,7 +36,7 @@ _STARTS_FIRST = 30.0
 
 
 def diverged_suffix(at: float) -> str:
-    """Return what is appended to the names of the volumes that were left behind at a Unix time."""
+    """Return the suffix for the names of the volumes that a failover left behind at a given Unix time."""
     return MARKER + time.strftime(_TIME_FORMAT, time.gmtime(at))
 
 
@@ -85,14 +85,14 @@ def is_failing_over(view: View, id: str, member: int) -> bool:
 
 
 def is_fenced(view: View, id: str) -> bool:
-    """Return whether the lease under which an instance ran has expired."""
+    """Return whether an instance is certainly stopped, because the lease of its member has expired."""
     instance = view.get(INSTANCES, id)
     lease = view.get(LEASES, str(instance.member)) if instance else None
     return lease is not None and lease.state == "expired" and id in lease.containers
 
 
 def is_assigned(view: View, id: str, member: int) -> bool:
-    """Return whether the lease of a protected instance's member has expired, and `member` is to take over."""
+    """Return whether `member` is to take over a protected instance, because the lease of its member has expired."""
     instance = view.get(INSTANCES, id)
     lease = view.get(LEASES, str(instance.member)) if instance else None
     is_target = lease is not None and lease.state == "expired" and lease.targets.get(id) == member
@@ -107,9 +107,9 @@ def unstarted_on(view: View, instance: Expanded) -> tuple[int, ...]:
 
 
 def awaits_other_starts(view: View, id: str, now: float) -> bool:
-    """Return whether an instance has just failed over, and others of its former member have yet to start.
+    """Return whether an instance has just failed over, and other instances of its old member have not started yet.
 
-    Its first replication, a complete one, would slow them down. `now` is the Unix time.
+    The instance's first replication copies all of its data, and would slow down those starts. `now` is the Unix time.
     """
     past = view.get(FAILOVERS, id)
     lease = view.get(LEASES, str(past.source)) if past else None
@@ -131,7 +131,9 @@ def handover_obstacle(view: View, id: str, source: int) -> str:
 
 
 def request_handover(tx: Tx, id: str, handover: Handover) -> None:
-    """Record the handover of an instance's group. Only one that accepts a loss replaces another that is pending.
+    """Record the handover of an instance's group to another member.
+
+    If a handover is already pending, the new one replaces it only if the new one accepts a loss of data.
 
     Raises:
         NodeError: An instance cannot be handed over.
@@ -156,7 +158,7 @@ class Release(msgspec.Struct, frozen=True):
     """A member's confirmation that it has killed an instance for the handover `token`.
 
     Attributes:
-        replica_taken_at: That of the replica which has all of the instance's data, or 0 if there is none.
+        replica_taken_at: The `taken_at` of the replica that has all of the instance's data, or 0 if no replica has.
     """
 
     token: str

@@ -28,7 +28,7 @@ logger = structlog.get_logger(__name__)
 
 
 class Differences:
-    """Both members' sides of that transfer."""
+    """Sends the missing writes on the old member, and receives them on the new member."""
 
     def __init__(self, node: Node, storage: Storage, replication: Replication, intake: Intake) -> None:
         self._node = node

@@ -70,7 +70,10 @@ class DivergedData:
     # On the new member
 
     async def find_newer(self, takeover: Takeover) -> dict[str, Divergence]:
-        """Return the records of the old member's volumes by key, or none if it has nothing newer or is offline."""
+        """Return the records of the old member's volumes by key.
+
+        The result is empty if the old member is offline, or has no newer data than the replica.
+        """
         view = self._node.store.view()
         found = {key: view.get(DIVERGENCES, key, str(takeover.source)) for key in takeover.divergences}
         records = {key: left for key, left in found.items() if left and (left.states or not left.volumes)}

@@ -60,7 +60,7 @@ class Report(msgspec.Struct, frozen=True):
         return next((self.problems[id] for id in ids if id in self.problems), None)
 
     def current_at(self, replicas: Iterable[Replica]) -> float:
-        """Return the Unix time up to which all of some replicas are known to have all writes, or 0 if any is empty."""
+        """Return the Unix time up to which the given replicas all have every write, or 0 if any replica is empty."""
         times = (max(replica.taken_at, self.confirmed.get(key_of(replica), 0)) for replica in replicas)
         return min(times, default=0.0)
 
@@ -71,7 +71,7 @@ def key_of(replica: Replica) -> bytes:
 
 
 def report_of(members: Members, member: int) -> Report:
-    """Return a member's latest report, which is kept after its death. It is empty if none has arrived."""
+    """Return a member's latest report, even if that member has died. The report is empty if none has arrived yet."""
     return _decode(members.replication_report(member))
 
 
@@ -81,20 +81,21 @@ def _decode(encoded: bytes) -> Report:
 
 
 def is_late(age: float, interval: int, duration: int, uptime: float) -> bool:
-    """Return whether a replica is much older than its interval allows. All arguments are in seconds.
+    """Return whether a replica is much older than its replication interval allows. All arguments are in seconds.
 
     Args:
-        duration: That of a slow replication, or 0.
-        uptime: For how long the instance's daemon has been replicating. A new one has yet to confirm the replicas.
+        duration: How long the last replication took if it was slower than the interval, or else 0.
+        uptime: For how long the instance's daemon has been replicating. A daemon that has just started has not
+            confirmed the replicas yet.
     """
     allowed = _LATE_FACTOR * max(interval, min(duration, _TOLERATED_DURATION)) + _LATE_MARGIN
     return age > allowed and uptime > _LATE_MARGIN
 
 
 def next_due(started: float, interval: int) -> float:
-    """Return when the replication that follows one from the time `started` is due, at most `interval` seconds later.
+    """Return when the next replication is due, which is at most `interval` seconds after the last one `started`.
 
-    The times of a member's instances coincide, so that one flush of a pool serves them all.
+    All instances of a member get the same times, so that one flush of a pool serves them all.
     """
     step = math.gcd(interval, DEFAULT_FAILOVER_INTERVAL)
     return started // step * step + interval

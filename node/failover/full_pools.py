@@ -54,7 +54,7 @@ def full_pool(instance: Expanded, members: Members) -> str:
 
 
 def pool_without_room(group: Sequence[Expanded], members: Members, member: int) -> str:
-    """Return the name of one of a group's pools of which a member has no more than the reserve free, or ""."""
+    """Return the name of a pool of the group in which a member has only the reserve left, or "" if all have room."""
     spaces = members.pool_space(member)
     pools = {pool for instance in group for pool in failover_policy.pools_of(instance)}
     return min((pool for pool in pools if pool in spaces and spaces[pool].room <= 0), default="")

@@ -122,10 +122,13 @@ async def wait_until_done(node: Node, id: str, handover: Handover) -> None:
 
 
 async def leave(node: Node, id: str) -> None:
-    """Hand a stopped instance over because its host shuts down, unless it is unprotected or meant to stay.
+    """Hand a stopped instance over to another member, because its host shuts down.
+
+    An instance that is not protected, or that is configured to stay on its member, is left alone.
 
     Raises:
-        NodeError: It stays, or its handover is still pending. That is concluded when a quorum is back.
+        NodeError: The instance stays here, or its handover is still pending. A pending handover is concluded when the
+            cluster has a quorum again.
     """
     view = node.store.view
     if db.handover_obstacle(view(), id, node.member) or why_left_behind(view(), expand(view(), id)):
@@ -187,7 +190,7 @@ async def obtain_release(node: Node, id: str, handover: Handover) -> db.Release 
 
 
 class Releases:
-    """The old member's side of handovers. It commits nothing that matters, so it works with a full disk too."""
+    """The old member's side of handovers. It needs no commit to succeed, so it also works when the disk is full."""
 
     def __init__(
         self,

@@ -54,18 +54,18 @@ async def max_size(view: View, id: str, replicas: Replicas, set_name: str, name:
 
 @dataclass
 class Delivery:
-    """All streams of one transfer.
+    """The byte counts of one transfer, over all of its streams.
 
     Attributes:
-        reserve_allowance: How many of their first bytes may go into a pool's reserve.
-        received: Their bytes so far.
+        reserve_allowance: How many bytes of the transfer may be written into a pool's reserve.
+        received: The bytes that have been received so far.
     """
 
     reserve_allowance: float
     received: int = 0
 
     def floor(self, space: Space) -> float:
-        """Return the bytes that the rest of the transfer must leave free in a pool. It never fills one completely."""
+        """Return the bytes that the rest of the transfer must leave free in a pool, so that the pool is never full."""
         if self.received <= self.reserve_allowance:
             return space.minimum
         margin = space.reserve * _MARGIN
@@ -74,15 +74,15 @@ class Delivery:
 
 @dataclass
 class Arrival:
-    """One copy that is being received.
+    """One copy of a volume that this member is receiving.
 
     Attributes:
-        driver: That of its pool.
-        set_name: That of its set in `replicas`.
-        parent: The name of the copy from which its stream starts, or "".
-        max_size: The bytes that it may take, or 0 for any number.
-        delivery: The transfer that it is a part of.
-        received: The bytes of its stream so far.
+        driver: The driver of the pool that receives the copy.
+        set_name: The name of the set in `replicas` to which the copy belongs.
+        parent: The name of the copy on which the incremental stream is based, or "".
+        max_size: The bytes that the copy may take, or 0 for no limit.
+        delivery: The transfer that the copy is a part of.
+        received: The bytes of the copy's stream so far.
     """
 
     driver: Driver

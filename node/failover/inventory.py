@@ -1,4 +1,4 @@
-"""Which copies of a volume exist in the cluster, where, and from which moment."""
+"""List the copies of a volume in the cluster, with the member that has each copy and the age of its data."""
 
 import math
 from collections import defaultdict

@@ -15,7 +15,7 @@ _NOUNS = {"replica": "a replica", "diverged": "diverged data", "move": "a copy f
 
 
 def of_volume(view: View, id: str, member: int, members: Members) -> str:
-    """Say what is left of a member's instance or custom volume, given by ID, without that member."""
+    """Describe the copies of an instance or custom volume that would remain if its member were removed."""
     if registry.find(failover_policy.pool_driver(view, volume_ref(view, id).pool)).is_shared:
         return "its data stays in the shared pool"
     newest = next((copy for copy in copies_of(view, id) if copy.member != member), None)
@@ -28,7 +28,7 @@ def of_volume(view: View, id: str, member: int, members: Members) -> str:
 
 
 def last_reachable_copies(view: View, member: int, members: Members) -> list[str]:
-    """Describe a member's replicas and copies from moves of which all other copies are on members that are offline."""
+    """Describe the replicas and leftovers of moves on a member for which all other copies are on offline members."""
     reachable = members.reachable() - {member}
     found = []
     for id in sorted({*view.state.groups(REPLICAS.name), *view.state.groups(MOVE_COPIES.name)}):

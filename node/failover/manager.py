@@ -387,10 +387,10 @@ class Failover:
         await self.lease.announce_stop(self._with_newer_data(), self._node.settings.number(HEALING_RESTART_GRACE))
 
     async def disown(self) -> list[str]:
-        """On a member that its cluster has excluded, cancel the start of the instances that may have failed over.
+        """Cancel the start of the instances that may have failed over, after the cluster has excluded this member.
 
         Returns:
-            Their IDs, for `db.keep_stopped`.
+            The IDs of these instances, for `db.keep_stopped`.
         """
         view = self._node.store.view()
         local = local_instances(self._node.log)

@@ -101,10 +101,12 @@ class PlannedMoves:
             return True
 
     async def expire(self, id: str) -> float | None:
-        """Give up the cached replicas of a volume of which this member has one or the original, once they are due.
+        """Delete the replicas that moves have left of a volume, once they have expired.
+
+        This runs on the member that has the volume, and on the members that have such a replica.
 
         Returns:
-            Seconds until the next check, or None if there are none.
+            Seconds until the next check, or None if the volume has no such replicas.
         """
         view = self._node.store.view()
         original = original_of(view, id)

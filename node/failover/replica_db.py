@@ -1,4 +1,7 @@
-"""Queries and transaction functions for replicas. `id` is that of a volume, and a root volume has its instance's."""
+"""Queries and transaction functions for replicas.
+
+A parameter `id` is the ID of a volume. A root volume has the same ID as its instance.
+"""
 
 import uuid
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -46,7 +49,7 @@ def volume_ids(view: View, instances: Iterable[Expanded]) -> list[str]:
 
 
 def replicated_ids(view: View, instances: Iterable[Expanded]) -> list[str]:
-    """Return those of `volume_ids` that are not on shared storage."""
+    """Return the IDs from `volume_ids` that need a replica, because their volumes are not on shared storage."""
     return [id for id in volume_ids(view, instances) if failover_policy.is_replicated(view, volume_ref(view, id).pool)]
 
 
@@ -85,7 +88,7 @@ def users_of(view: View, id: str) -> Sequence[Expanded]:
 
 
 def replicated_together(view: View, instance: Expanded) -> list[Expanded]:
-    """Return an instance and those of its group that ask for failover. The first one's job replicates them all."""
+    """Return an instance and the others of its group that have failover. The first instance's job replicates all."""
     group = groups.of(view, instance)
     return [other for other in group if other is instance or failover_policy.is_eligible(view, other.id)]
 
@@ -111,7 +114,7 @@ def file_state(view: View, volume: VolumeRef, get_instance: Callable[[str], Expa
 
 
 def missing_volume(view: View, ids: Iterable[str], replicas: Mapping[str, Replica]) -> str:
-    """Return the name of a volume that replicas, by volume ID, lack, or "" if they have all of `ids`."""
+    """Return the name of a volume in `ids` that has no replica among the given ones, or "" if none is missing."""
     volumes = (volume_ref(view, id) for id in ids)
     return next((volume.name for volume in volumes if not replicas.get(volume.id, Replica()).copy_of(volume)), "")
 
@@ -131,22 +134,22 @@ class GroupReplica:
 
     @property
     def taken_at(self) -> float:
-        """That of the oldest."""
+        """The time at which the oldest of the replicas was taken."""
         return min(replica.taken_at for replica in self.replicas.values())
 
     @property
     def is_outdated(self) -> bool:
-        """Whether any of them is."""
+        """Whether any of the replicas is outdated."""
         return any(replica.is_outdated for replica in self.replicas.values())
 
     @property
     def is_usable(self) -> bool:
-        """Whether the group can fail over to them by itself, if their member is available."""
+        """Whether the group can fail over to these replicas automatically, provided that their member is available."""
         return not self.is_outdated and not self.missing
 
     @property
     def obstacle(self) -> str:
-        """The `obstacle` of any of them, or ""."""
+        """Why one of the replicas could not be started, or ""."""
         return next((replica.obstacle for replica in self.replicas.values() if replica.obstacle), "")
 
 
@@ -172,9 +175,10 @@ def standby_of(view: View, id: str) -> int | None:
 
 
 def leading_volume(view: View, ids: Sequence[str]) -> str:
-    """Return the volume whose standby is that of a group's volumes `ids`.
+    """Return the volume that decides the standby for all of a group's volumes `ids`.
 
-    It is the one with the most users, so that an instance which joins the group does not make the others change.
+    This is the volume with the most users. An instance that joins the group then follows the existing standby, and the
+    other instances keep their replicas.
     """
     return max(ids, key=lambda id: (standby_of(view, id) is not None, len(users_of(view, id))))
 
@@ -234,7 +238,10 @@ class Transfer:
     move: str = ""
 
     def is_allowed(self, view: View, ids: Iterable[str]) -> bool:
-        """Return whether the owner still has the instances and the volumes `ids`, in its move or else in none."""
+        """Return whether the sender still has the instances and the volumes `ids`.
+
+        The instances must also be in the move that this transfer belongs to, or in no move if it belongs to none.
+        """
         for id in (*self.instances, *ids):
             original = original_of(view, id)
             if original is None or original.member != self.owner:
@@ -378,7 +385,8 @@ def _can_be_cached(view: View, replica: Replica) -> bool:
 def is_obsolete(view: View, id: str, member: int) -> bool:
     """Return whether a member has a replica of a volume that nothing needs any longer.
 
-    This follows from the present configuration, so it is no reason to delete the replica. See `Standby.dispose`.
+    The answer depends on the present configuration, which an edit can change. It is therefore not enough to justify
+    deleting the replica: see `Standby.dispose`.
     """
     replica = view.get(REPLICAS, str(member), id)
     if replica is None or takeover_of(view, id):

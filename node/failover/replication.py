@@ -105,7 +105,7 @@ class ReplicaRequest(msgspec.Struct):
 
     @property
     def taken_at(self) -> float:
-        """That of the oldest replica. Those of one capture all have the same."""
+        """The time at which the oldest replica was taken. Replicas that were captured together have the same time."""
         return min(replica.taken_at for replica in self.replicas.values())
 
 
@@ -232,7 +232,7 @@ class Replication:
         return [id for id in ids if all(user.project == group[0].project for user in replica_db.users_of(view, id))]
 
     async def refresh(self, id: str) -> None:
-        """Like `replicate`, but only confirm the replicas if the group has not changed. That locks nothing."""
+        """Like `replicate`, but if the group has not changed, only confirm its replicas, which needs no locks."""
         group = self._group(id)
         progress = self._progress[group[0].id]
         try:

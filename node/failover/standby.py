@@ -187,7 +187,7 @@ class Standby:
         return self._node.store.view().get(REPLICAS, str(self._node.member), id)
 
     async def check_present(self, id: str) -> None:
-        """Check that this member has all copies that its record of a volume's replica names."""
+        """Check that this member really has each copy that is named in the record of its replica of a volume."""
         replica = self.record(id) or Replica()
         present = await self._names(id, pools_of(self._node.store.view(), replica))
         if replica != (self.record(id) or Replica()):  # A replication has just replaced them.
@@ -366,7 +366,7 @@ def _with_only(replica: Replica, names: Collection[str]) -> Replica:
 
 
 def missing_interface(instance: Expanded) -> str:
-    """Return the `obstacle` that this host lacks the parent of one of an instance's NICs, or ""."""
+    """Return an `obstacle` if this host lacks the parent interface of one of an instance's NICs, or else ""."""
     for name, device in instance.devices.items():
         parent = device.get("parent") if device.get("type") == "nic" else None
         if parent and not Path("/sys/class/net", parent).exists():

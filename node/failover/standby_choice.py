@@ -28,7 +28,10 @@ _SIMILAR_ROOM = 0.9
 
 
 def choose_standby(node: Node, group: Sequence[Expanded], volume: str, refusing: Collection[int] = ()) -> int:
-    """Return a handover's target, or else the configured standby if usable, the current one or the best other.
+    """Return the member to which a group is to be replicated.
+
+    In order of preference, this is the target of a pending handover, the configured standby if it is usable, the
+    current standby, or the best other member.
 
     Args:
         volume: The group's `leading_volume`.

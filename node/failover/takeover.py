@@ -88,7 +88,7 @@ class Takeovers:
                 await (self._take_with_copy if pending.copy else self._take_from_member)(id, pending)
 
     async def finish(self, id: str) -> Sequence[str]:
-        """Provide the volumes of this member's takeover that has an instance or volume, and return its instances."""
+        """Create the volumes for this member's takeover of a given instance or volume, and return the instances."""
         node = self._node
         key = takeover_of(node.store.view(), id)
         takeover = node.store.view().get(TAKEOVERS, key)

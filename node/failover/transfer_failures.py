@@ -120,7 +120,7 @@ class TransferFailures:
         return refusing
 
     def excluded(self, members: Members, now: float) -> set[int]:
-        """Return those of `refusing` that are not worth another try yet, even if no other member has room."""
+        """Return the members from `refusing` that should not be tried again yet, even if no other member has room."""
         recent = {member for member, shortage in self._shortages.items() if now < shortage.at + shortage.exclusion}
         return recent & self.refusing(members)
 
@@ -129,7 +129,7 @@ class TransferFailures:
         return self._refusal if now < self._retry_at else None
 
     def problem(self, members: Members) -> Problem | None:
-        """Return what the other members are told, or None. A lack of room ends as soon as there is new space."""
+        """Return the problem to report to the other members, or None. A lack of room ends when the pool gains space."""
         problem = self._refusal.problem if self._refusal else None
         if problem and (problem.cause == "too large" or problem.member in self.refusing(members)):
             return problem
