@@ -134,10 +134,10 @@ class Evacuations:
         await self._start_or_return(job, ids, self._node.member, former_volumes, former)
 
     def interrupted_moves(self, leaving: Collection[str]) -> list[str]:
-        """Return the IDs of the instances that were stopped for a move which the previous daemon process left undone.
+        """Return the IDs of the instances that were stopped for a move, which a restart of the daemon interrupted.
 
         Args:
-            leaving: IDs of the instances that it was sending.
+            leaving: IDs of the instances that the previous daemon process was sending.
         """
         stopped = (self._get(id) for id, status in self._node.store.view().all(STATUS) if status.stopped_for)
         self._unstarted = {
@@ -156,7 +156,7 @@ class Evacuations:
         return (was_leaving or is_own) and not is_left_to_failover
 
     def finish_move(self, id: str) -> None:
-        """Have an instance of `interrupted_moves` started in the background, on whichever member has it now."""
+        """Start an instance from `interrupted_moves` in the background, on whichever member has it now."""
         self._node.jobs.request(_FINISH_MOVE, id, self._finish_move)
 
     async def _finish_move(self, id: str) -> None:

@@ -42,7 +42,7 @@ def requested_mode(instance: Expanded, override: str) -> str:
 
 
 def host_dependency(view: View, instance: Expanded) -> str:
-    """Return a sentence about a device that may mean something else on another member, or "" if there is none."""
+    """Return a sentence about a device that depends on this host, or "" if the instance has no such device."""
     if failover_policy.is_eligible(view, instance.id):  # Enabling failover declares that it can run on any member.
         return ""
     name = _host_device(view, instance)
@@ -64,7 +64,11 @@ def backup_obstacle(view: View, id: str) -> str:
 
 
 def needs_restart(view: View, instance: Expanded) -> bool:
-    """Return whether a container's kind, storage or replica rules out a live move, or a VM is not set up for one."""
+    """Return whether an instance must be restarted to move.
+
+    A container's kind, storage or replica can rule out a live move. A virtual machine must be configured for live
+    moves.
+    """
     if instance.type == VIRTUAL_MACHINE:
         return not is_true(instance.config.get(vm_state_policy.STATEFUL))
     if is_application(instance.config) or any(map(is_tmpfs, instance.devices.values())):
@@ -96,7 +100,7 @@ def announce_pause(view: View, instance: Expanded) -> str:
 
 
 def move_mode(view: View, instance: Expanded, override: str) -> str:
-    """Return the mode for an instance that moves. `auto` remains only for one that may be moved live."""
+    """Return the mode with which an instance moves. The result is `auto` only if a live move may be possible."""
     if (mode := requested_mode(instance, override)) != AUTO:
         return LIVE_MIGRATE if mode == LIVE_MIGRATE else MIGRATE
     if needs_restart(view, instance) or _host_device(view, instance) or live_obstacle(instance):

@@ -161,7 +161,7 @@ class DivergedData:
         await intents.drop_taken_over_intents(node.local_state, node.store.view(), node.member)
 
     def check_settled(self, id: str, volume: VolumeRef) -> None:
-        """Raise NodeError if one of an instance's volumes must not be sent, because it was being changed in a crash."""
+        """Raise NodeError if a crash interrupted a change of an instance's volume, which must then not be sent."""
         local_state = self._node.local_state
         interrupted = self._interrupted | intents.instances_with_intents(local_state)
         if id in interrupted or volume_snapshots.has_intents(local_state, volume.id):

@@ -350,7 +350,7 @@ class Failover:
         return [f"failed to {job.action} the instance: {error}" for job, error in errors.items() if job.id == id]
 
     def failing(self) -> set[str]:
-        """Return the IDs with one of the `errors` that has lasted, and is more than a wait for another member."""
+        """Return the IDs of the instances with a lasting error. Waiting for another member is not an error."""
         lasting = self._node.tasks.statuses["failover"].errors
         return {job.id for job in self._jobs.errors if job in lasting} if self._jobs else set()
 

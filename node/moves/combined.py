@@ -1,4 +1,4 @@
-"""Undo a move that changes several of an instance's pool, project, name, settings and member, if it is interrupted."""
+"""Undo an interrupted move that changes several things at once: pool, project, name, settings or member."""
 
 import uuid
 from collections.abc import Awaitable, Callable, Mapping, Sequence

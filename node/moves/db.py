@@ -161,7 +161,7 @@ def record_received(tx: Tx, id: str, operation: str, member: int, volumes: Colle
 
 
 def record_left(tx: Tx, volumes: Collection[str], source: int, target: int) -> None:
-    """In the commit of a move, record that it is now the source whose files of some volumes are a `MoveCopy`."""
+    """Record, in the commit of a move, that the source member's files of some volumes are now only a `MoveCopy`."""
     forget_copies(tx, volumes, target)
     for volume in volumes:
         tx.put(MOVE_COPIES, str(source), MoveCopy(time.time()), volume)

@@ -12,15 +12,15 @@ class Method(Enum):
 
     REFUSED = auto()
     STOPPED = auto()
-    """Its files are sent in one pass."""
+    """The instance is stopped already, and its files are sent in one pass."""
     RESTART = auto()
-    """Most files are sent while it runs. It is stopped for the last pass."""
+    """Most files are sent while the instance runs. The instance is stopped for the last pass."""
     CHECKPOINT = auto()
-    """Likewise, but its processes are saved and frozen for the last pass, and restored on the target."""
+    """Most files are sent while the instance runs. Its processes are then saved, and restored on the target."""
     CHECKPOINT_OR_RESTART = auto()
-    """As `CHECKPOINT`, or as `RESTART` if its processes cannot be saved."""
+    """Like `CHECKPOINT`, or like `RESTART` if the instance's processes cannot be saved."""
     STREAM = auto()
-    """Its driver sends the disks and the memory while it runs."""
+    """The instance's driver sends the disks and the memory while the instance runs."""
 
     @property
     def has_checkpoint(self) -> bool:
@@ -58,18 +58,18 @@ class Ending(Enum):
     """What a member does to end its part in a move."""
 
     WAIT = auto()
-    """It keeps everything, because the move may still commit."""
+    """The member keeps everything, because the move may still commit."""
     KEEP = auto()
-    """It has the instance, and resumes it if it is frozen for the move."""
+    """The member owns the instance, and resumes the instance if it was frozen for the move."""
     REMOVE = auto()
-    """It stops the instance, and deletes those of its local files that have a reason for that."""
+    """The member stops the instance, and deletes each local volume for which it has a valid reason to delete."""
     KEEP_OLD_POOL = auto()
-    """It deletes the copy in the new pool."""
+    """The member deletes the copy in the new pool."""
     KEEP_NEW_POOL = auto()
-    """It deletes the copy in the old pool."""
+    """The member deletes the copy in the old pool."""
     KEEP_BOTH_POOLS = auto()
     FORGET = auto()
-    """It does nothing, because the instance has come back by a failover since."""
+    """The member does nothing, because a failover has brought the instance back since the move."""
 
 
 def what_ends_move(intent: MoveIntent, instance: Instance | None, *, is_here: bool) -> tuple[Ending, str]:

@@ -1,4 +1,7 @@
-"""Finish or roll back an instance's move on either side, by its outcome in the database, also after a crash."""
+"""Finish or roll back an instance's move on the source or the target, also after a crash.
+
+The database decides which of the two applies.
+"""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
@@ -89,7 +92,7 @@ class MoveRecovery:
                 await self._finalize(id)
 
     async def finish_departures(self, volumes: Collection[str]) -> None:
-        """Wait until this member has made its replicas of those volumes that have just moved away."""
+        """Wait until this member has turned the volumes that have just moved away into replicas."""
         await self.finish_moves(volumes, sides=("send",))
 
     async def finish_moves(self, volumes: Collection[str], sides: Collection[str] = ("send", "receive")) -> None:

@@ -12,7 +12,10 @@ from lxdnode.node.store.tables import Tx
 
 
 class Replicator(Protocol):
-    """Methods take the IDs of the volumes of locked instances, and raise NodeError or DriverError."""
+    """Replicates volumes for a move. Methods take the IDs of the volumes, whose instances must be locked.
+
+    All methods raise NodeError or DriverError.
+    """
 
     async def send(self, instances: Sequence[str], volumes: Collection[str], target: int, operation: str) -> float:
         """On the source, update the target's replicas, and return their `taken_at`."""
@@ -31,4 +34,7 @@ class Replicator(Protocol):
         """On the target, make the replica the parent of the next replication. This can be repeated."""
 
     async def left(self, id: str) -> bool:
-        """On the source, make the recorded replica from the volume, and return whether it has one. Repeatable."""
+        """On the source, turn the volume into a replica if one was recorded, and return whether it was.
+
+        This can be repeated.
+        """

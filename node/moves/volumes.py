@@ -27,7 +27,7 @@ def workload(view: View, instance: Expanded, *, is_live: bool) -> placement.Work
     """Return what an instance needs from the target of a move, apart from what `carried` checks.
 
     Args:
-        is_live: Its running or saved state has to continue there.
+        is_live: The instance's running or saved state must continue on the target.
     """
     local = {disk.device for disk in disks.local(view, instance)}
     devices = {name: device for name, device in instance.devices.items() if name not in local}
@@ -188,9 +188,10 @@ def _find_obstacles(view: View, group: Sequence[Expanded], needs_all: bool) -> d
 
 
 def must_move_with(view: View, instance: Expanded, target: int = 0, *, needs_all: bool = False) -> list[Expanded]:
-    """Return the other instances that have to come along to the member `target`, or to any if that is 0.
+    """Return the other instances that must move with an instance to the member `target`, or to any member for 0.
 
-    That is the rest of an instance's group, unless they are tied only by caches which that member has too.
+    These are the other instances of its group. Instances that only share a cache are left out if the target has that
+    cache too.
     """
     others = [other for other in groups.of(view, instance) if other.id != instance.id]
     if not others:
