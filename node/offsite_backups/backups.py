@@ -61,7 +61,7 @@ _ARGUMENT_BYTES = 1 << 20
 
 
 class Backups:
-    """Makes the backups of the subjects that this member is responsible for."""
+    """Backs up the instances, volumes, images and configuration that this member is responsible for."""
 
     def __init__(self, node: Node, jobs: Jobs, capturer: Capturer, images: Images, recovery: Recovery) -> None:
         self._node = node

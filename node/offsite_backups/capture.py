@@ -60,7 +60,7 @@ class CaptureLost(NodeError):
 
 @dataclass(frozen=True)
 class Chain:
-    """The place of a backup among those to one target, as far as running virtual machines must remember it.
+    """Links a backup to the previous backup on its target, so that a running virtual machine sends only changes.
 
     Attributes:
         target: ID of the target.

@@ -1,4 +1,7 @@
-"""The database's catalogue of the backups in the repositories: queries, new entries, and its comparison with them."""
+"""Query and update the database's catalogue of backups, and compare the catalogue with the repositories.
+
+A series is the list of one object's backups on one target.
+"""
 
 import time
 from collections import defaultdict
@@ -50,7 +53,7 @@ from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View, in_batches
 
 Condition = Literal["Good", "Suspect", "Missing"]
 MAX_SERIES_IF_RESTRICTED = 5000
-"""The last backup of a deleted object stays, so a restricted client could otherwise add records without end."""
+"""The most series that a restricted project may have. A deleted object keeps its last backup, so they add up."""
 _MAX_ERROR = 1000
 
 
@@ -62,7 +65,7 @@ class Found(NamedTuple):
 
     @property
     def order(self) -> tuple[bool, int, float]:
-        """The sort key that puts older backups first. Other clusters count by themselves, and precede this one."""
+        """The sort key that puts older backups first. The backups of other clusters come before this cluster's."""
         return not self.series.is_foreign, *self.backup.order
 
 
@@ -78,19 +81,19 @@ def newest(view: View, series: Series) -> Backup | None:
 
 
 def condition(view: View, found: Found) -> Condition:
-    """Return whether a backup can be trusted. Damaged data may belong to any backup, because they share it."""
+    """Return whether a backup can be trusted. Backups share their data, so damage may affect any backup."""
     if found.backup.is_missing:
         return "Missing"
     return "Suspect" if state_of(view, found.series.target).damage else "Good"
 
 
 def project_of(view: View, series: Series) -> str:
-    """Return the present name of a series' project, or its last one if it has been deleted."""
+    """Return the present name of a series' project, or the last name if the project has been deleted."""
     return next(iter(names_of_ids(view, [series.project_id])), series.project)
 
 
 def name_of(view: View, series: Series) -> str:
-    """Return the present name of a series' object, or its last one if it is no longer in that project."""
+    """Return the present name of a series' object, or its last name if the object has left that project."""
     record = view.get(INSTANCES, series.subject) or _volume(view, series.subject)
     if record and record.project == project_of(view, series):
         return record.name
@@ -109,13 +112,13 @@ def _all_listings(found: Found) -> list[tuple[Series, Backup]]:
 
 
 def present_volume(view: View, volume: VolumeRef) -> Volume | None:
-    """Return the record of a backup's volume if that is still in its pool and project, perhaps under another name."""
+    """Return the record of a backed-up volume if it is still in its pool and project, even under another name."""
     record = view.get(VOLUMES, volume.id, view.find(POOLS.kind, volume.pool) or "")
     return record if record and record.project == volume.project else None
 
 
 def volume_name(view: View, volume: VolumeRef) -> str:
-    """Return the present name of a backup's volume, or else its saved one."""
+    """Return the present name of a backed-up volume, or its name at the time of the backup if it is gone."""
     return (present_volume(view, volume) or volume).name
 
 
@@ -208,16 +211,19 @@ def record_outcome(tx: Tx, series: Series, work: Literal["backup", "test"], erro
 
 
 async def highest_sequence(session: Session) -> int:
-    """Return the highest sequence number in a repository, or 0. A restored database or another cluster lacks it."""
+    """Return the highest sequence number of the backups in a repository, or 0.
+
+    The database may not know this number, if it has been restored or if another cluster has written the backups.
+    """
     with interruptible():
         entries = await compute(manifest.entries, await session.repository.snapshots())
     return entries[-1].backup.sequence if entries else 0
 
 
 def next_sequence(tx: Tx, target: str, highest: int) -> int:
-    """Allocate the sequence number of a backup to the target with an ID, whose repository has those up to `highest`.
+    """Allocate the sequence number for a new backup. `highest` is the highest number in the target's repository.
 
-    All targets count together, so that a restore can choose among them.
+    All targets share one sequence, so that a restore can find the newest backup among them.
     """
     if tx.get(TARGETS, target) is None:
         raise NotFound("The backup target has been removed")
@@ -227,7 +233,7 @@ def next_sequence(tx: Tx, target: str, highest: int) -> int:
 
 
 def add(tx: Tx, series: Series, backup: Backup) -> None:
-    """Record a complete backup, and drop the records of those that expire with it. Pruning deletes their data."""
+    """Record a complete backup, and drop the records of the backups that now expire. Pruning deletes their data."""
     if tx.get(TARGETS, series.target) is None:
         raise NotFound("The backup target has been removed")
     listed = listings(series, backup)
@@ -283,7 +289,7 @@ def subject_exists(view: View, series: Series) -> bool:
 
 
 def as_local(entry: ListedBackup, target: str, cluster: str) -> Series:
-    """Return the series to which an entry of the target with an ID belongs in the cluster with an ID."""
+    """Return this cluster's series for a backup that a target's repository lists."""
     if entry.cluster == cluster:
         return msgspec.structs.replace(entry.series, target=target)
     subject = f"{entry.cluster}-{entry.series.project_id}-{entry.series.subject}"

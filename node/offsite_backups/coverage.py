@@ -1,4 +1,4 @@
-"""What is to be backed up, when, and whether that has happened."""
+"""Work out which objects are to be backed up, when each backup is due, and whether it has been made."""
 
 import math
 import time
@@ -98,12 +98,12 @@ class Subject:
 
     @property
     def together(self) -> list["Subject"]:
-        """Identifies each object in its backups."""
+        """The objects that are saved in one backup with this object, including this object."""
         return [replace(self, id=id, name=name) for id, name in self.group.items()] or [self]
 
     @property
     def first(self) -> str:
-        """The ID of the first object in its backups, which stands for all of them in schedules and jobs."""
+        """The ID of the first object in `together`. Schedules and jobs use this ID for the whole group."""
         return next(iter(self.group), self.id)
 
     @property
@@ -123,7 +123,7 @@ class Subject:
         return url(*paths[self.kind], project=self.project or DEFAULT_PROJECT)
 
     def series(self, view: View, target: str) -> Series:
-        """Return its series on the target with an ID."""
+        """Return the series of this object's backups on the target with a given ID."""
         owner = project_id(view, self.project) or ""
         series = Series(
             target=target,
@@ -158,7 +158,7 @@ class Coverage:
 
     @property
     def has_failed_test(self) -> bool:
-        """Whether `message` tells of a failed restore test. The backups themselves have then succeeded."""
+        """Whether `message` is about a failed restore test. In that case, the backups themselves have succeeded."""
         return self.state == "Failed" and bool(self.series.test.error) and not self.series.backup.error
 
     def tenant_message(self, view: View) -> str:
@@ -200,9 +200,10 @@ def _schedule_of(view: View, instance: Instance) -> str:
 
 
 def schedule_in_stack(own: str, schedules: Sequence[str]) -> str:
-    """Return the schedule that applies to an instance of a stack, given its own and those of all of the stack.
+    """Return the schedule that applies to an instance of a stack, given the schedules of all instances of the stack.
 
-    A backup of a part of a stack could not restore the service, so a stack opts out only if all of its instances do.
+    A backup of only some instances could not restore the service. An instance is therefore left out only if all
+    instances of its stack have opted out.
     """
     wanted = [schedule for schedule in (own, *schedules) if not is_never(schedule)]
     return next(filter(None, wanted), "") if wanted else own
@@ -320,7 +321,7 @@ def all_subjects(view: View, node: Node, *, only_local: bool = False) -> Iterato
 
 
 async def next_attempt(schedule: str, seed: str, after: float, outcome: Outcome) -> float:
-    """Return the Unix time at which work is due that was last done at `after`. A missed time is in the past."""
+    """Return the Unix time at which work is next due, if it was last done at `after`. The time may be in the past."""
     now = time.time()
     due = await find_next_due(schedule, seed, now if _is_in_future(after) else after)
     if _is_in_future(after) and due < math.inf:

@@ -84,7 +84,7 @@ def require_pending(view: View) -> PendingRecovery:
 
 
 def confirm(tx: Tx) -> None:
-    """End the pause of a recovered cluster, or raise Invalid if there is none."""
+    """Resume the work that a disaster recovery has paused, or raise Invalid if nothing is paused."""
     require_pending(tx)
     tx.delete(RECOVERY, PENDING)
 

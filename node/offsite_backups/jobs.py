@@ -75,7 +75,7 @@ def _has_died(view: View, job: Job) -> bool:
 
 @contextmanager
 def naming(target: Target) -> Iterator[None]:
-    """Name the target in the block's errors from restic."""
+    """Add the name of a backup target to the restic errors that the block raises."""
     try:
         yield
     except RepositoryError as error:
@@ -91,7 +91,7 @@ class Jobs:
 
     @property
     def cluster(self) -> str:
-        """The ID of this cluster. A recovered cluster has that of its original."""
+        """The ID of this cluster. A recovered cluster has the same ID as the cluster that it replaces."""
         return self._node.log.identity.cluster
 
     @property
@@ -115,7 +115,7 @@ class Jobs:
         return f"lxd-node-{self.cluster[:12]}-"
 
     def turn(self, project: str) -> AbstractAsyncContextManager[None]:
-        """Return a project's turn at one of this member's `backups.concurrency` slots."""
+        """Return a project's place in the queue for this member's `backups.concurrency` slots."""
         queue = self._node.operations.turns.backups
         queue.limits = turns.backup_limits(self._node.settings.number("backups.concurrency"))
         return queue.turn(project, is_tenant=turns.is_tenant(self._node.store.view(), project))
@@ -124,7 +124,7 @@ class Jobs:
     async def session(
         self, target_id: str, purpose: Purpose, operation: Operation, series: str = ""
     ) -> AsyncIterator[Session]:
-        """Hold a job during the block, after waiting for those that conflict.
+        """Register a job for the duration of the block, after waiting for the jobs that conflict with it.
 
         Raises:
             NodeError: restic has failed in the block, or the target has been removed.
@@ -200,7 +200,7 @@ class Jobs:
         return None if job.is_waiting else target
 
     async def unlocking(self, session: Session, work: Callable[[], Awaitable[T]]) -> T:
-        """Run a command that takes a lock. If it finds those of jobs that have ended, remove them and repeat it."""
+        """Run a restic command that takes a lock. If ended jobs have left locks, remove those locks and try again."""
         with suppress(Locked):
             return await work()
         await self._node.store.confirm()

@@ -57,7 +57,7 @@ class Maintenance:
         await self.synchronize(id, operation)
 
     async def update(self, id: str, old: Target, new: Target, operation: Operation) -> None:
-        """Replace a target with a valid one. If the way to its repository changes, that is checked first."""
+        """Replace a target's settings with valid new ones. A new location or new credentials are tried first."""
         before, after = (self._jobs.repository(id, version).access for version in (old, new))
         is_moved = (before.environment(), before.files(), before.location) != (
             after.environment(),

@@ -165,7 +165,7 @@ class Offsite:
 
     @asynccontextmanager
     async def reading(self, found: Found) -> AsyncIterator[SavedBackup]:
-        """Open a backup for a client that looks at its files. This is no job, so it neither waits nor needs quorum."""
+        """Open a backup so that a client can browse its files. This waits for no other job, and needs no quorum."""
         if (target := self._node.store.view().get(TARGETS, found.series.target)) is None:
             raise NotFound("The backup target has been removed")
         with naming(target):

@@ -41,7 +41,7 @@ MANIFEST_VERSION = 2
 
 
 class SavedInstance(msgspec.Struct):
-    """An instance's configuration. `profiles` stand in for those that are missing at a restore."""
+    """An instance's saved configuration. A restore uses `profiles` in place of profiles that no longer exist."""
 
     own: BackupInstance
     type: str
@@ -61,7 +61,7 @@ class SavedInstance(msgspec.Struct):
         return self.own.config.get(STACK, "")
 
     def disks_of(self, volume: "SavedVolume") -> Devices:
-        """Return the disks that attached a volume. Within one backup, its name is unique."""
+        """Return the disk devices that attached a volume. A volume's name is unique within one backup."""
         place = (volume.pool, volume.record.name)
         return {
             name: device
@@ -88,7 +88,7 @@ class SavedNetwork(msgspec.Struct):
 
 
 class SavedForward(msgspec.Struct):
-    """A fixed address on the overlay with the name `network`, without what led to instances outside of the backup."""
+    """A saved fixed address on the overlay `network`. Its entries for instances outside the backup are left out."""
 
     network: str
     record: Forward
@@ -178,7 +178,7 @@ class Manifest(msgspec.Struct):
         return [instance for instance in self.instances if instance.disks_of(volume)]
 
     def sharing_volumes(self) -> list[SavedInstance]:
-        """Return the others that share volumes with `instance`, directly or through each other."""
+        """Return the other saved instances that share volumes with `instance`, directly or through each other."""
         found = self.instances[:1]
         unvisited = [*self.volumes, *self.left_out]
         for instance in found:
@@ -189,7 +189,7 @@ class Manifest(msgspec.Struct):
         return found[1:]
 
     def with_others(self, others: Sequence[SavedInstance]) -> "Manifest":
-        """Return the part of an instance's backup that has only these of the others, and the volumes that they use."""
+        """Return a manifest with only `instance`, the given other instances, and the volumes that these use."""
         part = msgspec.structs.replace(self, others=list(others))
         part.volumes = list(filter(part.users_of, self.volumes))
         part.left_out = list(filter(part.users_of, self.left_out))
@@ -200,7 +200,7 @@ class Manifest(msgspec.Struct):
         return [volume for volume in self.volumes if id in ("", volume.id)]
 
     def missing(self) -> list[SavedVolume]:
-        """Return the instances' volumes whose files the backup lacks. Those that did not exist have no ID."""
+        """Return the attached volumes whose files are not in the backup. A volume that did not exist has no ID."""
         missing = {(volume.pool, volume.record.name): volume for volume in self.left_out}
         devices = (device for instance in self.instances for device in instance.expanded_devices.values())
         for disk in filter(attaches_volume, devices):

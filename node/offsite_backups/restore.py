@@ -187,7 +187,10 @@ class _Tree:
 
 
 def announce(changes: Sequence[RestoreChange], options: RestoreOptions, operation: Operation) -> bool:
-    """Give an operation its plan as `plan`, and return whether to carry that out. Raises like `check_expected`."""
+    """Publish a restore's plan as the operation's `plan`, and return whether the plan is to be carried out.
+
+    Raises the same errors as `check_expected`.
+    """
     changes = with_stack_warning(changes, options)
     check_expected(options, changes)
     operation.update(metadata={**(operation.metadata or {}), "plan": msgspec.to_builtins(changes)})
@@ -241,7 +244,7 @@ class Restores:
 
     @asynccontextmanager
     async def temporary(self, backup: SavedBackup, plan: Plan, operation: Operation) -> AsyncIterator[None]:
-        """Restore a new instance with new volumes for the block. This is a restore that is never decided."""
+        """Restore a backup as a new instance with new volumes, all of which are deleted when the block ends."""
         intent = self._intent(backup, plan, operation, keeps_snapshot=False)
         async with self._node.sagas.run(self._saga, intent):
             await self._stage(backup, plan, intent, operation)

@@ -155,7 +155,7 @@ class Existing:
 
     @property
     def warnings(self) -> list[str]:
-        """What a plan that uses the volume says about it."""
+        """The warnings for a plan that uses this volume."""
         return [] if self.is_same else ["It is another volume than the one that was saved"]
 
 
@@ -214,7 +214,7 @@ class Plan:
 
     @property
     def replaced(self) -> list[str]:
-        """The IDs of the instances that exist."""
+        """The IDs of the existing instances that the restore overwrites."""
         return [instance.id for instance in self.instances if instance.is_replaced]
 
     def with_fate(self, *fates: Fate) -> list[PlannedVolume]:
@@ -274,7 +274,7 @@ def _network_changes(plan: NetworkPlan) -> list[RestoreChange]:
 
 
 def with_stack_warning(changes: Sequence[RestoreChange], options: RestoreOptions) -> list[RestoreChange]:
-    """Return a plan that says which services of a stack it leaves at another moment, if there are any."""
+    """Add a warning to a plan that restores only some services of a stack, because the others keep newer data."""
     restored = {change.name for change in changes if change.kind == "instance"}
     restored.update([options.name], *(change.used_by for change in changes if change.action == "overwrite"))
     first, *rest = changes
@@ -297,18 +297,18 @@ def check_expected(options: RestoreOptions, changes: Sequence[RestoreChange]) ->
 
 
 def is_same_instance(present: Expanded, saved: SavedInstance) -> bool:
-    """Return whether an instance is the saved one, or what a restore under the same name has made of it."""
+    """Return whether an instance is the one in a backup, or was restored from that one under the same name."""
     return present.id == saved.id or present.local.get(UUID) == saved.own.config.get(UUID)
 
 
 def instance_warnings(present: Expanded, saved: SavedInstance, options: RestoreOptions) -> list[str]:
-    """Return a plan's warning if the instance that it overwrites only has the name of the saved one."""
+    """Return a warning if a restore would overwrite another instance that merely has the saved instance's name."""
     is_expected = options.is_copy or is_same_instance(present, saved)
     return [] if is_expected else ["It is another instance than the one that was saved"]
 
 
 def kept_protection(config: Mapping[str, str]) -> list[str]:
-    """Return a plan's note if a copy with these settings of its own is replicated or backed up like its original."""
+    """Return a note for the plan if the restored copy will be replicated or backed up, like its original."""
     schedule = config.get(SCHEDULE, "")
     kept = ["failover"] if is_true(config.get(FAILOVER)) else []
     kept += [f"the backup schedule {schedule}"] if schedule and not is_never(schedule) else []
@@ -629,7 +629,7 @@ class Planner:
         return PlannedVolume(saved, fate, str(uuid.uuid4()), pool, record, warnings=warnings)
 
     def existing(self, saved: SavedVolume, name: str, *, has_data: bool = True) -> Existing | None:
-        """Return the volume that a saved one would meet under a name."""
+        """Return the existing volume that has the name under which a saved volume would be restored."""
         options = self._options
         id = ""
         # Otherwise the client may want a second volume beside it, in another pool or on another member.

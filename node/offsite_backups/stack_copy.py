@@ -30,7 +30,10 @@ def renamed(name: str, stack: str, new: str) -> str:
 
 
 def network_for(saved: SavedNetwork, stack: str, new: str) -> SavedNetwork:
-    """Return the overlay that stands for a saved one in the copy `new` of `stack`. Its name has at most 15 letters."""
+    """Return the name of the overlay that replaces a saved overlay in the copy `new` of `stack`.
+
+    The name has at most 15 characters.
+    """
     if stack == new:
         return saved
     digest = hashlib.sha256(f"{new}/{saved.name}".encode()).hexdigest()[:6]

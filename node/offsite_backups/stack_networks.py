@@ -82,7 +82,7 @@ class NetworkPlan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def add_to(manifest: Manifest, view: View, instances: Sequence[Expanded]) -> None:
-    """Add what the stacks among a backup's instances need of their project's networks to its manifest."""
+    """Add to a backup's manifest the networks, ACLs and fixed addresses that its stacks need."""
     project = instances[0].project
     in_stacks = [instance for instance in instances if stacks.name_of(instance.record)]
     if network_project(view, project) != project:  # It uses the networks of another project.
@@ -267,7 +267,7 @@ def _begin(tx: Tx, saved: SavedNetwork, project: str, member: int) -> str:
 
 
 def rehearse(tx: Tx, planned: NetworkPlan, member: int) -> None:
-    """In a dry run, give the project the networks that a plan would, as if all members had applied them."""
+    """For a dry run, add a plan's networks to the project as if all members had created them."""
     for record in planned.acls:
         acls.create(tx, record)
     created = [_begin(tx, saved, planned.project, member) for saved in planned.created]
@@ -313,7 +313,7 @@ class NetworkRestores:
         self._networks = networks
 
     async def check_addresses(self, planned: NetworkPlan, *, is_permitted: bool) -> NetworkPlan:
-        """Return a plan without the fixed addresses that cannot be had. The data matters more than an address."""
+        """Return a plan without the fixed addresses that are unavailable, so that the data is restored anyway."""
         view = self._node.store.view()
         usable = []
         existing = []
@@ -347,7 +347,7 @@ class NetworkRestores:
             await self._networks.await_created(await self._commit(begin, requestor))
 
     async def remove(self, planned: NetworkPlan, requestor: str) -> None:
-        """Undo `create`, except for what somebody has taken into use."""
+        """Undo `create`, but keep the ACLs and overlays that something else has begun to use."""
         for saved in planned.created:
             with suppress(Invalid, NotFound):
                 id = await self._commit(partial(network_db.remove, name=saved.name, project=planned.project), requestor)

@@ -196,7 +196,7 @@ def all_series(view: View) -> Iterator[Series]:
 
 
 def deletions_of_orphans(view: View) -> Iterator[partial[None] | None]:
-    """Yield for each series the transaction function that deletes it if its target is gone, and otherwise None."""
+    """Yield one item per series: a transaction function that deletes it if its target is gone, or else None."""
     for series in all_series(view):
         yield None if view.get(TARGETS, series.target) else partial(delete_series, series=series)
 
