@@ -8,7 +8,7 @@ from typing import Any
 import click
 from click.shell_completion import CompletionItem
 
-from lxdnode.node.cli import command_setup, lxc, overview
+from lxdnode.node.cli import command_setup, lxc, mistakes, overview
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.output import escape_lines, show_error, with_whole_summaries
 
@@ -78,7 +78,9 @@ class _Root(click.Group):
         if not ctx.resilient_parsing:
             if args[:1] == ["help"]:
                 args = [*args[1:], "--help"] if args[1:2] != ["help"] else ["--help"]
-            if words := lxc.words_for_lxc(lxc.parse(args)):
+            line = lxc.parse(args)
+            mistakes.check(line)
+            if words := lxc.words_for_lxc(line):
                 lxc.run(words)
         return super().parse_args(ctx, args)
 

@@ -11,7 +11,7 @@ from urllib.parse import quote, urlencode
 
 import click
 
-from lxdnode.node.cli import application_spec, protect
+from lxdnode.node.cli import application_spec, lxc, protect
 from lxdnode.node.cli.application_spec import Devices, Port, Volume
 from lxdnode.node.cli.arguments import parse_settings, project_option, report_change
 from lxdnode.node.cli.client import ApiError, Client, state_directory
@@ -165,6 +165,8 @@ def launch(
         devices |= application_spec.devices((port for port in ports if not port.is_for(address)), mounts)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
+    if launcher.is_name_taken():  # The server would notice that only after the download.
+        raise lxc.name_is_taken(name)
     if protects:
         if problems := protect.failover_problems(client, project, [pool]):
             raise ApiError("\n  ".join([f"Cannot protect {name}:", *problems]))
@@ -199,6 +201,12 @@ class _Launcher:
     def _url(self, path: str, **query: str | None) -> str:
         given = {key: value for key, value in query.items() if value}
         return f"/1.0/{path}?{urlencode({'project': self._project, **given})}"
+
+    def is_name_taken(self) -> bool:
+        """Return whether the project has an instance of this name that the caller may see."""
+        with suppress(ApiError):
+            return bool(self._name) and self._client.exists(self._url(self._path))
+        return False
 
     def profile_devices(self, profiles: tuple[str, ...]) -> Devices:
         """Return the devices of the named profiles, or of the default one."""

@@ -11,7 +11,7 @@ import shutil
 import signal
 import subprocess
 from dataclasses import dataclass
-from typing import NoReturn
+from typing import Any, NoReturn
 from urllib.parse import quote
 
 import click
@@ -122,15 +122,36 @@ def _launches_with_lxc(line: CommandLine, image: str) -> bool:
 
 
 def _has_alias(line: CommandLine, alias: str) -> bool:
+    if any(remotes.split_prefix(name)[0] is not None for name in line.names[2:]):
+        return False  # lxc would look for the alias on another server than the one that gets the instance.
+    return any(entry["name"] == alias for entry in _get(line, "images/aliases"))
+
+
+def _get(line: CommandLine, path: str) -> Any:
+    """Return the object or objects at a path below /1.0, from the server and project of a command line."""
     with _server_context(line) as context:
-        remote = remotes.split_prefix(line.names[2])[0] if line.names[2:] else None
-        if remote is not None:
-            return False  # lxc would look for the alias on another server than the one that gets the instance.
         context.meta[CHOSEN_REMOTE] = remotes.chosen_remote(context)
         project = line.options.get("--project") or current_project()
         client = Client(state_directory(line.options.get("--dir")))
-        aliases = client.request("GET", f"/1.0/images/aliases?recursion=1&project={quote(project, safe='')}")
-        return any(entry["name"] == alias for entry in aliases)
+        return client.request("GET", f"/1.0/{path}?recursion=1&project={quote(project, safe='')}")
+
+
+def name_is_taken(name: str) -> ApiError:
+    """Return the error for launching an instance that exists. The API has LXD's text, which is hard to understand."""
+    quoted = shlex.quote(name)
+    return ApiError(
+        f"An instance named {quoted} already exists. Choose another name, or start it with: lxd-node start {quoted}"
+    )
+
+
+def _check_new_name(line: CommandLine) -> None:
+    if len(line.names) != 3 or ":" in line.names[2] or not line.names[2]:
+        return
+    try:
+        _get(line, f"instances/{quote(line.names[2], safe='')}")
+    except ApiError:  # The name is free, or lxc will report the problem.
+        return
+    raise name_is_taken(line.names[2])
 
 
 def _launch_words(line: CommandLine, image: str) -> list[str]:
@@ -196,6 +217,8 @@ def run(words: list[str]) -> NoReturn:
             "Install the package lxd-client: apt install lxd-client"
         )
     words = _without_our_options(words)
+    if line.names[0] in ("launch", "init"):
+        _check_new_name(line)
     configuration = remotes.read_configuration()
     environment = os.environ | {
         "LXD_SOCKET": str(state_directory(line.options.get("--dir")).absolute() / "unix.socket"),

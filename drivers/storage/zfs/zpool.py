@@ -132,7 +132,8 @@ class ZfsBacking:
         if not await is_empty(self.dataset):
             raise DriverError(
                 "Provided ZFS pool (or dataset) isn't empty: a new storage pool needs one without child datasets. "
-                "To use the volumes in it, set source.recover=true"
+                f"To leave its data alone, use a new dataset in it: source={self.dataset}/lxd-node. "
+                "If it was a storage pool before and you want its volumes back, set source.recover=true"
             )
         await zfs("set", *args, self.dataset)
 

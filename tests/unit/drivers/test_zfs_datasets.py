@@ -78,6 +78,13 @@ async def test_interrupted_deletion_is_completed(tank: Path) -> None:
     await place(tank, "p2", "tank").claim()
 
 
+async def test_zpool_with_other_datasets_suggests_a_source_that_works(tank: Path) -> None:
+    (tank / "photos").mkdir()
+    with pytest.raises(DriverError, match="source=tank/lxd-node"):
+        await place(tank, "p1", "tank").claim()
+    await place(tank, "p1", "tank/lxd-node").claim()
+
+
 async def test_pool_cannot_be_nested_in_another_pool(tank: Path) -> None:
     await place(tank, "p1", "tank/a").claim()
     with pytest.raises(DriverError, match='already uses ZFS dataset "tank/a" for pool'):

@@ -29,6 +29,11 @@ def fake_lxc(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     def execute(_program: str, words: list[str], environment: dict[str, str]) -> None:
         raise Executed(" ".join([environment["LXD_SOCKET"], environment.get("LXC_REMOTE", "-"), *words[1:]]))
 
+    def request(_client: Client, _method: str, path: str) -> list[dict[str, str]]:
+        if not path.startswith("/1.0/images/aliases?"):
+            raise ApiError("Not found", 404)
+        return [{"name": "busybox"}]
+
     for name in ("LXD_DIR", "LXC_REMOTE"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("LXD_CONF", str(tmp_path))
@@ -39,7 +44,7 @@ def fake_lxc(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "lxc").chmod(0o755)
     monkeypatch.setattr(os, "execve", execute)
     monkeypatch.setattr(signal, "signal", lambda *_arguments: None)
-    monkeypatch.setattr(Client, "request", lambda *_arguments: [{"name": "busybox"}])
+    monkeypatch.setattr(Client, "request", request)
 
 
 def outcome(line: str) -> str:
@@ -64,6 +69,8 @@ def outcome(line: str) -> str:
         "launch unknown:debian/12 web",
         "launch ubuntu:24.04 web --vm",
         "launch busybox web -e",
+        "launch busybox web -d root,size=5GiB",
+        "exec web -- mount -it tmpfs -o size=1G",
         "launch 0123456789ab web",
     ],
 )
