@@ -6,7 +6,6 @@ Both programs read the current project of that server from the same configuratio
 
 import os
 import re
-import shlex
 import shutil
 import signal
 import subprocess
@@ -16,6 +15,7 @@ from urllib.parse import quote
 
 import click
 
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.cli import remotes
 from lxdnode.node.cli.arguments import current_project
 from lxdnode.node.cli.client import CHOSEN_REMOTE, ApiError, Client, state_directory
@@ -76,7 +76,10 @@ def parse(words: list[str]) -> CommandLine:
             names.append(word)
         elif word == "-e" and rest and "=" in rest[0] and not rest[0].startswith("-"):  # Otherwise it is --ephemeral.
             options["--env"] = rest.pop(0)
-        elif option in _WITH_VALUE and not equals and rest:
+        elif word in ("--dir", "--remote") and rest:
+            options[word] = rest.pop(0)
+        # Some of these are flags of other commands, as in `exec -t`. They must not swallow a following --remote.
+        elif option in _WITH_VALUE and not equals and rest and not rest[0].startswith("-"):
             options[option] = rest.pop(0)
         else:
             options[option] = value
@@ -138,10 +141,8 @@ def _get(line: CommandLine, path: str) -> Any:
 
 def name_is_taken(name: str) -> ApiError:
     """Return the error for launching an instance that exists. The API has LXD's text, which is hard to understand."""
-    quoted = shlex.quote(name)
-    return ApiError(
-        f"An instance named {quoted} already exists. Choose another name, or start it with: lxd-node start {quoted}"
-    )
+    start = shell_command("lxd-node start", name)
+    return ApiError(f"An instance named {name} already exists. Choose another name, or start it with: {start}")
 
 
 def _check_new_name(line: CommandLine) -> None:
@@ -156,12 +157,12 @@ def _check_new_name(line: CommandLine) -> None:
 
 def _launch_words(line: CommandLine, image: str) -> list[str]:
     if unknown := sorted(line.options.keys() & _APPLICATION_OPTIONS):
-        name = shlex.quote(line.names[2]) if line.names[2:] else "NAME"
-        device = f"lxd-node config device add {name}"
-        protect = f"lxd-node protect {name}"
+        name = line.names[2] if line.names[2:] else "NAME"
+        device = shell_command("lxd-node config device add", name)
+        protect = shell_command("lxd-node protect", name)
         instead = {
             "--publish": f"{device} http proxy listen=tcp:0.0.0.0:HOST_PORT connect=tcp:127.0.0.1:PORT",
-            "--env": f"lxd-node config set {name} environment.NAME=VALUE",
+            "--env": shell_command("lxd-node config set", name, "environment.NAME=VALUE"),
             "--protect": protect,
             "--address": f"{protect} --address ADDRESS",
         }
@@ -238,7 +239,7 @@ def run(words: list[str]) -> NoReturn:
         elif remote != configuration.default or os.environ.get("LXC_REMOTE"):
             environment["LXC_REMOTE"] = remote
             if _default_remote(program, environment) != remote:
-                switch = f"lxd-node remote switch {shlex.quote(remote)}"
+                switch = shell_command("lxd-node remote switch", remote)
                 raise ApiError(f'{program} cannot use the remote "{remote}" for a single command. Run: {switch}')
     for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and lxc would inherit that.
         signal.signal(number, signal.SIG_DFL)

@@ -4,52 +4,52 @@ These habits are not accepted as aliases, because most of them would mean someth
 """
 
 import re
-import shlex
 from collections.abc import Iterator
 from difflib import get_close_matches
 
 import click
 
+from lxdnode.drivers.suggestions import quote_word
 from lxdnode.node.cli.lxc import CommandLine
 from lxdnode.node.cli.overview import SUMMARIES
 
 _COMMANDS = {
-    "run": "launch IMAGE NAME",
-    "create": "launch IMAGE NAME --no-start",
-    "ps|ls": "list",
-    "rm|remove|destroy": "delete NAME",
-    "kill": "stop NAME --force",
-    "reboot": "restart NAME",
-    "unpause|resume": "start NAME",
-    "suspend": "pause NAME",
-    "enter|shell|ssh": "exec NAME -- sh",
-    "attach": "console NAME",
-    "inspect": "config show NAME --expanded",
-    "stats|top": "info NAME",
-    "set": "config set NAME KEY=VALUE",
-    "resize": "config device override NAME root size=20GiB",
-    "port": "config device show NAME",
-    "cp|push": "file push FILE NAME/PATH",
-    "clone": "copy NAME NEW_NAME",
-    "migrate|mv": "move NAME --target MEMBER",
-    "rollback": "restore NAME SNAPSHOT",
-    "vzdump|dump": "backup run NAME",
-    "images": "image list",
-    "rmi": "image delete IMAGE",
-    "commit|template": "publish NAME --alias IMAGE",
-    "login": "registry login HOST",
-    "logout": "registry logout HOST",
-    "volume|volumes": "storage volume list POOL",
-    "node|nodes|members": "cluster list",
-    "join": "cluster join TOKEN",
-    "up|stack": "compose up",
-    "down": "compose down",
-    "events": "monitor",
-    "ha": "protect NAME",
-    "cluster create|cluster init": "init",
-    "cluster nodes|cluster ls": "cluster list",
-    "cluster delnode": "cluster remove MEMBER",
-    "backup create": "backup run NAME",
+    "run": "lxd-node launch IMAGE NAME",
+    "create": "lxd-node launch IMAGE NAME --no-start",
+    "ps|ls": "lxd-node list",
+    "rm|remove|destroy": "lxd-node delete NAME",
+    "kill": "lxd-node stop NAME --force",
+    "reboot": "lxd-node restart NAME",
+    "unpause|resume": "lxd-node start NAME",
+    "suspend": "lxd-node pause NAME",
+    "enter|shell|ssh": "lxd-node exec NAME -- sh",
+    "attach": "lxd-node console NAME",
+    "inspect": "lxd-node config show NAME --expanded",
+    "stats|top": "lxd-node info NAME",
+    "set": "lxd-node config set NAME KEY=VALUE",
+    "resize": "lxd-node config device override NAME root size=20GiB",
+    "port": "lxd-node config device show NAME",
+    "cp|push": "lxd-node file push FILE NAME/PATH",
+    "clone": "lxd-node copy NAME NEW_NAME",
+    "migrate|mv": "lxd-node move NAME --target MEMBER",
+    "rollback": "lxd-node restore NAME SNAPSHOT",
+    "vzdump|dump": "lxd-node backup run NAME",
+    "images": "lxd-node image list",
+    "rmi": "lxd-node image delete IMAGE",
+    "commit|template": "lxd-node publish NAME --alias IMAGE",
+    "login": "lxd-node registry login HOST",
+    "logout": "lxd-node registry logout HOST",
+    "volume|volumes": "lxd-node storage volume list POOL",
+    "node|nodes|members": "lxd-node cluster list",
+    "join": "lxd-node cluster join TOKEN",
+    "up|stack": "lxd-node compose up",
+    "down": "lxd-node compose down",
+    "events": "lxd-node monitor",
+    "ha": "lxd-node protect NAME",
+    "cluster create|cluster init": "lxd-node init",
+    "cluster nodes|cluster ls": "lxd-node cluster list",
+    "cluster delnode": "lxd-node cluster remove MEMBER",
+    "backup create": "lxd-node backup run NAME",
 }
 """Our command for those of other programs. A key has alternatives, separated by bars."""
 _INSTEAD = {habit: command for habits, command in _COMMANDS.items() for habit in habits.split("|")}
@@ -93,11 +93,11 @@ def _advice(line: CommandLine) -> Iterator[str]:
     command = line.names[0]
     for habit in (command, " ".join(line.names[:2])):
         if habit in _INSTEAD:
-            yield f'There is no command "{habit}". Run: lxd-node {_INSTEAD[habit]}'
+            yield f'There is no command "{habit}". Run: {_INSTEAD[habit]}'
     if command == "build":
         yield "lxd-node does not build images. Push the image to a registry, and run: lxd-node launch IMAGE NAME"
     if command not in SUMMARIES:
-        similar = "".join(f' Did you mean "lxd-node {name}"?' for name in get_close_matches(command, SUMMARIES, n=1))
+        similar = "".join(f' Did you mean "{name}"?' for name in get_close_matches(command, SUMMARIES, n=1))
         yield f"There is no command {command!r}.{similar} For all commands, run: lxd-node help"
     for habits, advice in _OPTIONS.get(command, {}).items():
         for option in habits.split("|"):
@@ -111,5 +111,5 @@ def _advice(line: CommandLine) -> Iterator[str]:
     match line.names:
         case ["backup", "target", "add", _name, location, *_] if scp := _SCP_LOCATION.fullmatch(location):
             path = scp["path"] if scp["path"].startswith("/") else f"/~/{scp['path'].removeprefix('~/')}"
-            url = shlex.quote(f"sftp://{scp['login']}{path}")
+            url = quote_word(f"sftp://{scp['login']}{path}")
             yield f"Write a location on an SSH server as {url}, and name your private key with --ssh-identity FILE"

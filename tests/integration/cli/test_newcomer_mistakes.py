@@ -19,7 +19,7 @@ MISTAKES = {
     "login ghcr.io": "lxd-node registry login",
     "volume ls": "lxd-node storage volume list",
     "up -d": "lxd-node compose up",
-    "lsit": 'Did you mean "lxd-node list"',
+    "lsit": 'Did you mean "list"',
     "image ls": WORKS,
     "network ls": WORKS,
     "help launch": WORKS,

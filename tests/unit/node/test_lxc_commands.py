@@ -106,6 +106,8 @@ def test_own_command_is_not_passed_on(line: str) -> None:
         ("delete web", {"LXD_SOCKET": "/lxd/unix.socket"}, f"{DEFAULT} - delete web"),
         ("delete web", {"LXD_DIR": "/here"}, "/here/unix.socket - delete web"),
         ("delete web --dir /here", {"LXC_REMOTE": "far"}, "/here/unix.socket local delete web"),
+        ("exec -t --remote far web -- ls", {}, f"{DEFAULT} far exec -t web -- ls"),
+        ("exec web -t -- ls --dir /", {}, f"{DEFAULT} - exec web -t -- ls --dir /"),
         ("--remote=far delete web", {}, f"{DEFAULT} far delete web"),
         ("project switch blue --remote far", {}, f"{DEFAULT} - project switch far:blue"),
         ("launch busybox web --no-start", {}, f"{DEFAULT} - init busybox web"),
