@@ -111,7 +111,7 @@ def of_instance(instance: Expanded) -> list[Allocation]:
 
 
 def with_held(allocations: list[Allocation], held: Mapping[str, int]) -> list[Allocation]:
-    """Raise an instance's allocations to the amounts of its `HeldAllocation`."""
+    """Return an instance's allocations, each increased to at least the amount in its `HeldAllocation`."""
     return [
         replace(allocation, value=str(amount))
         if allocation.amount and (amount := held.get(general_limit(allocation.limit), 0)) > allocation.amount

@@ -53,7 +53,7 @@ def usage(view: View, project: str, without: Collection[str] = ()) -> int:
 
 
 def cost(record: RawRecord | None) -> int:
-    """Return the bytes that one record counts."""
+    """Return the bytes with which one record counts towards its project's limit."""
     return 0 if record is None else (len(record.value) // RECORDS.overhead + 1) * RECORDS.overhead
 
 

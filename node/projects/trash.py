@@ -72,7 +72,7 @@ def pool_name(view: View, entry: TrashedObject) -> str:
 
 
 def due_time(view: View, entry: TrashedObject) -> float:
-    """Return the Unix time from which an entry's data is to be deleted. It goes with its project or pool."""
+    """Return the Unix time at which an entry's data is deleted. Deleting its project or pool makes it due at once."""
     if entry.in_transit:
         return math.inf
     return entry.expires_at if not entry.is_discarded and project_name(view, entry) and pool_name(view, entry) else 0
@@ -311,7 +311,10 @@ def discard_settled(tx: Tx, ids: Iterable[str], reason: str, deletion: RecordedR
 
 
 def delete_records(tx: Tx, id: str) -> None:
-    """Delete the records of an entry, if it exists. The snapshot records of an entry in transit are its object's."""
+    """Delete the records of an entry, if it exists.
+
+    While an object is moving into or out of the trash, the snapshot records belong to the object, and are kept.
+    """
     if (entry := tx.get(TRASH, id)) is None:
         return
     if not entry.in_transit:
@@ -369,7 +372,7 @@ def _follow_up(tx: Tx, project: str) -> None:
 
 
 def make_room(tx: Tx, project: str) -> None:
-    """Discard the entries that do not fit into a project's limits beside its live objects."""
+    """Discard trash entries until the trash and the project's other objects fit into the project's limits."""
     excess = list(_excess(tx.peek, project))
     discard_settled(tx, excess[-_MAX_DISCARDS:], "limit", Expired("the limits of the project's trash"))
     if len(excess) > _MAX_DISCARDS:

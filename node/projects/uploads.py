@@ -1,4 +1,4 @@
-"""Bound the images and backups that a project is sending to this member, before they have records that count."""
+"""Limit the images and backups that a project is uploading, which have no records yet and so count nowhere else."""
 
 import shutil
 from collections import Counter

@@ -13,7 +13,7 @@ from lxdnode.node.machinery.trio_util import unwrap_exception_groups
 Pack = Callable[[int], Awaitable[None]]
 """Writes a tarball to a descriptor. A client's cancellation may interrupt it."""
 STALL_TIMEOUT = 60.0
-"""Seconds for which a client may read nothing. Its backup locks an instance or a volume meanwhile."""
+"""Seconds for which a client may pause its download. The instance or volume stays locked during the download."""
 
 
 def check_streamable(compressor: str) -> None:

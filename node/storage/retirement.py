@@ -70,7 +70,7 @@ def _originals(view: View, ids: Collection[str]) -> list[Original]:
 
 
 class Retirement:
-    """Both sides of the proof: that of the member which deletes a copy, and that of the original's holder."""
+    """Before a member deletes a copy of a volume, has the member with the original confirm that the original exists."""
 
     def __init__(self, node: Node, pools: Pools) -> None:
         self._node = node

@@ -148,7 +148,7 @@ def locate_on_member(view: View, id: str, member: int) -> tuple[str, Volume]:
 
 
 def check_not_in_takeover(view: View, id: str, name: str) -> None:
-    """Raise Superseded if a volume belongs to a member that has not finished its takeover, and may lack the data."""
+    """Raise Superseded if a volume's new member has not finished taking it over, and so may lack the data."""
     if takeover_of(view, id):
         raise volume_failing_over(name)
 
