@@ -102,8 +102,9 @@ class ApiBlueprint(Blueprint):
 
         def declare(handler: H) -> H:
             self._add(Route(method, path, handler, **options), path)
-            for alias in (CONTAINERS_URL, VIRTUAL_MACHINES_URL) if path.startswith(INSTANCES_URL) else ():
-                self._add(Route(method, alias + path.removeprefix(INSTANCES_URL), handler, **options), path)
+            if path.startswith(INSTANCES_URL):
+                for alias in (CONTAINERS_URL, VIRTUAL_MACHINES_URL):
+                    self._add(Route(method, alias + path.removeprefix(INSTANCES_URL), handler, **options), path)
             return handler
 
         return declare

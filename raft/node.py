@@ -488,8 +488,9 @@ class RaftNode:
         """Stop the disk threads. Pending data is written after a cancellation, but not after a failure."""
         try:
             with closing(self._workers[0]), closing(self._workers[1]):
-                for worker in self._workers if self._clean_shutdown else ():
-                    worker.collect_all()  # Before the threads stop: a completion callback may submit another job.
+                if self._clean_shutdown:
+                    for worker in self._workers:
+                        worker.collect_all()  # Before the threads stop: a completion callback may submit another job.
             if self._clean_shutdown:
                 self._driver.finish()
         finally:

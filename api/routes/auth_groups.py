@@ -110,13 +110,15 @@ def render_permissions(view: View, permissions: Iterable[GroupPermission]) -> li
 def _render_groups(view: View, grants: Grants, records: Iterable[tuple[str, Group]]) -> list[access.Group]:
     """Render groups with those of their members that `grants` may view."""
     identities: dict[str, dict[str, list[str]]] = defaultdict(dict)
-    for entry in directory.list_all(view) if grants.allows(Entitlement.VIEW_IDENTITIES) else ():
-        for id in entry.record.groups:
-            identities[id].setdefault(entry.method, []).append(entry.id)
+    if grants.allows(Entitlement.VIEW_IDENTITIES):
+        for entry in directory.list_all(view):
+            for id in entry.record.groups:
+                identities[id].setdefault(entry.method, []).append(entry.id)
     mappings = defaultdict(list)
-    for name, mapping in view.all(PROVIDER_GROUPS) if grants.allows(Entitlement.VIEW_MAPPINGS) else ():
-        for id in mapping.groups:
-            mappings[id].append(name)
+    if grants.allows(Entitlement.VIEW_MAPPINGS):
+        for name, mapping in view.all(PROVIDER_GROUPS):
+            for id in mapping.groups:
+                mappings[id].append(name)
     return [
         access.Group(
             group.description, render_permissions(view, group.permissions), group.name, identities[id], mappings[id]

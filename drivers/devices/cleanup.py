@@ -70,7 +70,8 @@ def _is_mounted(path: Path) -> bool:
 
 def _device_files(directory: Path, device: str | None) -> Iterator[Path]:
     """Yield the device files named `KIND.NAME.PATH`. The container's own state files never contain two dots."""
-    for path in directory.iterdir() if directory.is_dir() else ():
-        _kind, _, rest = path.name.partition(".")
-        if "." in rest and (device is None or rest.startswith(escape_name(device) + ".")):
-            yield path
+    if directory.is_dir():
+        for path in directory.iterdir():
+            _kind, _, rest = path.name.partition(".")
+            if "." in rest and (device is None or rest.startswith(escape_name(device) + ".")):
+                yield path

@@ -315,9 +315,10 @@ def _walk_dev(source: Path) -> Iterator[Path]:
     if not source.is_relative_to("/dev") or source.lstat().st_dev != Path("/dev").stat().st_dev:
         return
     yield source
-    for name in source.iterdir() if source.is_dir() else ():
-        if not name.is_symlink():
-            yield from _walk_dev(name)
+    if source.is_dir():
+        for name in source.iterdir():
+            if not name.is_symlink():
+                yield from _walk_dev(name)
 
 
 def _mount_block(context: DeviceContext, source: Path, directory: Path) -> None:

@@ -88,11 +88,12 @@ def detect(mounts: Path = MOUNTS) -> Layout:
         return Layout({}, mounts, _read_controllers(mounts / "cgroup.controllers"))
     hierarchies: dict[str, Path] = {}
     unified: Path | None = None
-    for mount in sorted(mounts.iterdir()) if mounts.is_dir() else ():
-        if (mount / "cgroup.controllers").exists():
-            unified = mount
-        elif mount.is_dir() and not mount.is_symlink():
-            hierarchies |= dict.fromkeys(mount.name.split(","), mount)
+    if mounts.is_dir():
+        for mount in sorted(mounts.iterdir()):
+            if (mount / "cgroup.controllers").exists():
+                unified = mount
+            elif mount.is_dir() and not mount.is_symlink():
+                hierarchies |= dict.fromkeys(mount.name.split(","), mount)
     if not hierarchies and unified is None:
         raise DriverError(
             f"No cgroups are mounted at {mounts}, so containers cannot run. Mount them, or start lxd-node "

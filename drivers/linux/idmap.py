@@ -100,11 +100,12 @@ def host_range(subuid: Path = Path("/etc/subuid"), subgid: Path = Path("/etc/sub
 
 
 def _first(path: Path) -> Range | None:
-    for line in path.read_text().splitlines() if path.exists() else ():
-        user, _, rest = line.partition(":")
-        base, _, size = rest.partition(":")
-        if user in ("root", "0") and base.isdigit() and size.isdigit() and int(size) >= MIN_RANGE_SIZE:
-            return Range(int(base), int(size))
+    if path.exists():
+        for line in path.read_text().splitlines():
+            user, _, rest = line.partition(":")
+            base, _, size = rest.partition(":")
+            if user in ("root", "0") and base.isdigit() and size.isdigit() and int(size) >= MIN_RANGE_SIZE:
+                return Range(int(base), int(size))
     return None
 
 

@@ -134,8 +134,9 @@ async def stop(directory: Path) -> None:
     """
     session = _record_session(directory)
     await _kill(_open(directory))
-    for pid in await trio.to_thread.run_sync(_session_pids, session) if session else ():
-        await _kill(_open(directory, pid))
+    if session:
+        for pid in await trio.to_thread.run_sync(_session_pids, session):
+            await _kill(_open(directory, pid))
 
 
 def _record_session(directory: Path) -> int:

@@ -43,11 +43,12 @@ _MAX_NAME = 15
 
 def _interfaces(value: str) -> None:
     """Validate a comma-separated list of interface names."""
-    for name in value.split(",") if value else []:
-        try:
-            interface_name(name.strip())
-        except ValueError:
-            raise ValueError(f"Invalid interface name '{name.strip()}'") from None
+    if value:
+        for name in value.split(","):
+            try:
+                interface_name(name.strip())
+            except ValueError:
+                raise ValueError(f"Invalid interface name '{name.strip()}'") from None
 
 
 def domain_name(value: str) -> None:

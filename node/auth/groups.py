@@ -80,10 +80,11 @@ def drop_orphaned_permissions(tx: Tx) -> None:
                 gone.add(id)
         elif table == PROJECTS.name and tx.get(PROJECTS, id) is None:
             gone.add(id)
-    for id, group in list(tx.all(GROUPS)) if gone else ():
-        kept = [permission for permission in group.permissions if permission.entity not in gone]
-        if len(kept) < len(group.permissions):
-            tx.put(GROUPS, id, msgspec.structs.replace(group, permissions=kept))
+    if gone:
+        for id, group in list(tx.all(GROUPS)):
+            kept = [permission for permission in group.permissions if permission.entity not in gone]
+            if len(kept) < len(group.permissions):
+                tx.put(GROUPS, id, msgspec.structs.replace(group, permissions=kept))
 
 
 # The identity provider's groups.

@@ -122,8 +122,9 @@ def _default_source_address() -> str:
 def list_logins(outer_directory: str | None, /, directory: str | None, style: str) -> None:
     """List the logins to the web UI, including the links that have not been used yet."""
     logins = Client(state_directory(directory or outer_directory)).request("GET", "/1.0/logins?recursion=1")
-    for login in logins if style in ("table", "csv") else ():
-        login["author"] = format_author(login)
+    if style in ("table", "csv"):
+        for login in logins:
+            login["author"] = format_author(login)
     show(logins, ("id", "author", "redeemed", "created_at", "expires_at"), style)
 
 

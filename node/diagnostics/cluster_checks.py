@@ -119,24 +119,25 @@ def _check_addresses(node: Node, view: View) -> Iterator[Finding]:
     """Check that this host has its member's address, and that it expects the other members where they say they are."""
     overrides = node.address_overrides
     config = node.settings.all()
-    for member in member_db.members(view) if member_db.is_clustered(view) else ():
-        name = member.name
-        address = overrides.address_of(member)
-        url = f"{_MEMBERS_URL}/{name}"
-        if member.number == node.member:
-            if is_missing_on_host(config | moved_settings(config, address)):
-                message = (
-                    f"The host of {name} no longer has the address {address}, so other members cannot connect to it"
-                )
-                remedy = (
-                    "Give the host that address again. If the hosts have new addresses, run on each member: "
-                    "lxd-node cluster set-addresses MEMBER=ADDRESS..."
-                )
-                yield Finding(FindingType.MEMBER_ADDRESS, "high", message, remedy, name, url)
-        elif overrides.is_contradicted(member, trio.current_time()):
-            message = f"This member connects to {name} at {address}, but {name} has the address {member.address}"
-            remedy = f'Run "lxd-node cluster set-addresses" with the correct addresses, here and on {name}'
-            yield Finding(FindingType.MEMBER_ADDRESS, "moderate", message, remedy, name, url)
+    if member_db.is_clustered(view):
+        for member in member_db.members(view):
+            name = member.name
+            address = overrides.address_of(member)
+            url = f"{_MEMBERS_URL}/{name}"
+            if member.number == node.member:
+                if is_missing_on_host(config | moved_settings(config, address)):
+                    message = (
+                        f"The host of {name} no longer has the address {address}, so other members cannot connect to it"
+                    )
+                    remedy = (
+                        "Give the host that address again. If the hosts have new addresses, run on each member: "
+                        "lxd-node cluster set-addresses MEMBER=ADDRESS..."
+                    )
+                    yield Finding(FindingType.MEMBER_ADDRESS, "high", message, remedy, name, url)
+            elif overrides.is_contradicted(member, trio.current_time()):
+                message = f"This member connects to {name} at {address}, but {name} has the address {member.address}"
+                remedy = f'Run "lxd-node cluster set-addresses" with the correct addresses, here and on {name}'
+                yield Finding(FindingType.MEMBER_ADDRESS, "moderate", message, remedy, name, url)
 
 
 async def instances_on(view: View, member: int) -> str:

@@ -82,8 +82,9 @@ def _describe(view: View, table: str, id: str) -> tuple[str, str]:
         return f'network "{name}"', url("networks", network.name, project=network.project)
     if table == POOLS.name and (pool := view.get(POOLS, id)):
         return f'storage pool "{pool.name}"', url("storage-pools", pool.name)
-    for pool_id, pool in view.all(POOLS) if table == VOLUMES.name else ():
-        if volume := view.get(VOLUMES, id, pool_id):
-            name = f"{pool.name}/{qualify(volume.project, volume.name)}"
-            return f'volume "{name}"', custom_volume_url(view, pool, volume)
+    if table == VOLUMES.name:
+        for pool_id, pool in view.all(POOLS):
+            if volume := view.get(VOLUMES, id, pool_id):
+                name = f"{pool.name}/{qualify(volume.project, volume.name)}"
+                return f'volume "{name}"', custom_volume_url(view, pool, volume)
     return f"{_NOUNS.get(table, '')} {id}".strip(), ""

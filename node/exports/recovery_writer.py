@@ -212,7 +212,8 @@ class RecoveryWriter:
         if not (due := entries.keys() - known.keys()):
             return
         async with self._storage.mount_lock(pool.name):
-            for volume, stored in (await driver.descriptions(due)).items() if driver.is_mounted else ():
-                if (text := entries[volume][1]) != stored and driver.can_store(text):
-                    await driver.describe(volume, text)
-                known[volume] = entries[volume]
+            if driver.is_mounted:
+                for volume, stored in (await driver.descriptions(due)).items():
+                    if (text := entries[volume][1]) != stored and driver.can_store(text):
+                        await driver.describe(volume, text)
+                    known[volume] = entries[volume]

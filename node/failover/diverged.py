@@ -132,8 +132,9 @@ class DivergedData:
 
         if is_needed():
             async with node.locks.hold_named(SENT + id, "failover"), node.locks.hold_named(RECEIVED + id, "failover"):
-                for replicas in all_replicas(self._storage) if is_needed() else ():
-                    await replicas.rename(RECEIVED + id, SENT + id)
+                if is_needed():
+                    for replicas in all_replicas(self._storage):
+                        await replicas.rename(RECEIVED + id, SENT + id)
 
     async def check_startable(self, chosen: Iterable[Divergence]) -> None:
         """Check that this member has the volumes of some diverged data."""
@@ -226,10 +227,11 @@ class DivergedData:
             await self._runner.kill_by_name(volume.name)
         undecided = {key: record for key, record in pending.items() if not record.is_discarded}
         has_changed = False
-        for key, record in undecided.items() if is_taken_over else ():
-            if not (has_changed or record.is_retired):
-                is_equal = record.transfer == "fetched" or await self._is_unchanged(left[key], record)
-                has_changed = not (is_whole and is_equal)
+        if is_taken_over:
+            for key, record in undecided.items():
+                if not (has_changed or record.is_retired):
+                    is_equal = record.transfer == "fetched" or await self._is_unchanged(left[key], record)
+                    has_changed = not (is_whole and is_equal)
         retired = await self._retire(undecided) if undecided and is_taken_over and not has_changed else None
         for key, record in pending.items():
             is_discarded = copies.pending(node.store.view(), node.member, key).is_discarded

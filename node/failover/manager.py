@@ -240,8 +240,9 @@ class Failover:
         if not is_replicated and (has_parents or id in self._with_parents):
             jobs.request(_DELETE_PARENTS, id, self._delete_parents)
         (self._with_parents.add if has_parents else self._with_parents.discard)(id)
-        for user in users if has_parents or member in replicas else ():
-            self._volumes_of.setdefault(user.id, set()).add(id)
+        if has_parents or member in replicas:
+            for user in users:
+                self._volumes_of.setdefault(user.id, set()).add(id)
         if replica_db.is_obsolete(view, id, member):
             jobs.request(_DELETE_REPLICA, id, self._dispose)
         if any(replica.state == "cached" for replica in replicas.values()):

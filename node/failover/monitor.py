@@ -210,14 +210,15 @@ async def _leave_unusable_pools(node: Node, attempts: dict[str, float]) -> None:
         member = int(key)
         has_full_pool = any(space.is_full for space in node.members.pool_space(member).values())
         is_affected = lease.state == "active" and (has_full_pool or node.members.failed_pools(member))
-        for id in lease.containers if is_affected else ():
-            view = node.store.view()
-            if id in attempts or pending_handover(view, id) or db.handover_obstacle(view, id, member):
-                continue
-            with suppress(Invalid):  # The instance's status says why no member can take it.
-                if planned := _plan_departure(node, expand(view, id)):
-                    attempts[id] = now
-                    await handover.request(node, id, planned, "leader")
+        if is_affected:
+            for id in lease.containers:
+                view = node.store.view()
+                if id in attempts or pending_handover(view, id) or db.handover_obstacle(view, id, member):
+                    continue
+                with suppress(Invalid):  # The instance's status says why no member can take it.
+                    if planned := _plan_departure(node, expand(view, id)):
+                        attempts[id] = now
+                        await handover.request(node, id, planned, "leader")
 
 
 def _plan_departure(node: Node, instance: Expanded) -> Handover | None:

@@ -490,8 +490,9 @@ class Replication:
         needs_freeze = len(copies) > 1 and failover_policy.is_eligible(self._node.store.view(), transfer.instances[0])
         running = (self._runner.live(id) for id in transfer.instances if needs_freeze)
         freezers = list(filter(None, map(freezer_for, running)))
-        for pool in {own[-1].volume.pool for own in copies.values()} if freezers else ():  # This shortens the freeze.
-            await replicas_in(self._storage, pool).flush()
+        if freezers:  # This shortens the freeze.
+            for pool in {own[-1].volume.pool for own in copies.values()}:
+                await replicas_in(self._storage, pool).flush()
         async with AsyncExitStack() as frozen:
             for freezer in freezers:
                 await frozen.enter_async_context(freezer())

@@ -102,11 +102,12 @@ class Standby:
     async def _delete_unrecorded(self, request: ReplicaRequest, previous: Mapping[str, Replica]) -> None:
         """Free the space of a failed transfer. The next one may be far off, or go to another member."""
         try:
-            for id, replica in previous.items() if request.parents else ():
-                pools = pools_of(self._node.store.view(), request.replicas[id])
-                await prune_set(self._storage, RECEIVED + id, pools, replica.copies, deletions.Scratch())
-                for pool in pools:
-                    await replicas_in(self._storage, pool).reclaim()
+            if request.parents:
+                for id, replica in previous.items():
+                    pools = pools_of(self._node.store.view(), request.replicas[id])
+                    await prune_set(self._storage, RECEIVED + id, pools, replica.copies, deletions.Scratch())
+                    for pool in pools:
+                        await replicas_in(self._storage, pool).reclaim()
         except (NodeError, DriverError, OSError) as error:  # The transfer's own error matters more.
             logger.warning("failed to delete the data of a failed transfer", error=error_message(error))
 

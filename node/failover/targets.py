@@ -16,10 +16,11 @@ from lxdnode.node.store.tables import View
 
 def why_left_behind(view: View, instance: Expanded) -> str:
     """Return why an instance is meant to stay on its member when that goes offline, or ""."""
-    for grouped in groups.of(view, instance) if settings_of(view, instance.record.member).evacuated else ():
-        if (mode := grouped.config.get("cluster.evacuate")) in STOP_MODES:
-            which = "the instance" if grouped is instance else f'"{grouped.name}" of its group'
-            return f"it is evacuated, and {which} has cluster.evacuate={mode}"
+    if settings_of(view, instance.record.member).evacuated:
+        for grouped in groups.of(view, instance):
+            if (mode := grouped.config.get("cluster.evacuate")) in STOP_MODES:
+                which = "the instance" if grouped is instance else f'"{grouped.name}" of its group'
+                return f"it is evacuated, and {which} has cluster.evacuate={mode}"
     return ""
 
 

@@ -198,9 +198,10 @@ def _sharing_obstacle(view: View, instance: Expanded, group: list[Expanded]) -> 
     def find() -> list[tuple[Expanded, str]]:
         return [(grouped, obstacle(view, grouped) or volume_obstacle(view, grouped)) for grouped in group]
 
-    for other, reason in groups.once(view, group, _sharing_obstacle, find) if len(group) > 1 else ():
-        if reason and other.id != instance.id:
-            return f"it {groups.describe_tie(instance, [other])}, which cannot fail over: {reason}"
+    if len(group) > 1:
+        for other, reason in groups.once(view, group, _sharing_obstacle, find):
+            if reason and other.id != instance.id:
+                return f"it {groups.describe_tie(instance, [other])}, which cannot fail over: {reason}"
     return volume_obstacle(view, instance)
 
 
@@ -302,23 +303,24 @@ def _check_sharing(view: View, instance: Expanded, old: list[disks.Disk], *, was
     is_own = is_requested(view, instance.record)
     for disk in disks.added(old, disks.of_instance(view, instance)):
         refusal = f'Cannot attach volume "{disk.name}" to instance "{instance.name}"'
-        for user in disks.other_users(view, instance, disk.volume) if disk.volume else ():
-            if user.project != instance.project:  # The client may not know of that instance.
-                if was_protected or is_requested(view, user.record):
+        if disk.volume:
+            for user in disks.other_users(view, instance, disk.volume):
+                if user.project != instance.project:  # The client may not know of that instance.
+                    if was_protected or is_requested(view, user.record):
+                        raise Invalid(
+                            f"{refusal}: an instance of another project attaches it, and one of the two has "
+                            f"{FAILOVER}=true. Use another volume"
+                        )
+                elif not is_requested(view, user.record):
+                    if was_protected:
+                        raise Invalid(f'{refusal}: "{user.name}" attaches it too. Set {FAILOVER}=true there first')
+                elif _cannot_share(disk, instance, user) or (is_own and obstacle(view, instance)):
                     raise Invalid(
-                        f"{refusal}: an instance of another project attaches it, and one of the two has "
-                        f"{FAILOVER}=true. Use another volume"
+                        f'{refusal}: it fails over together with instance "{user.name}". Detach it there, or unset '
+                        f"{FAILOVER}"
                     )
-            elif not is_requested(view, user.record):
-                if was_protected:
-                    raise Invalid(f'{refusal}: "{user.name}" attaches it too. Set {FAILOVER}=true there first')
-            elif _cannot_share(disk, instance, user) or (is_own and obstacle(view, instance)):
-                raise Invalid(
-                    f'{refusal}: it fails over together with instance "{user.name}". Detach it there, or unset '
-                    f"{FAILOVER}"
-                )
-            elif not is_own:
-                raise Invalid(
-                    f'{refusal}: it fails over together with instance "{user.name}". Set {FAILOVER}=true on '
-                    f'"{instance.name}" too, so that both do'
-                )
+                elif not is_own:
+                    raise Invalid(
+                        f'{refusal}: it fails over together with instance "{user.name}". Set {FAILOVER}=true on '
+                        f'"{instance.name}" too, so that both do'
+                    )

@@ -101,14 +101,15 @@ def expire(logs: Path, known: Collection[str], now: float, applications: Collect
     Files other than lxc.conf expire 48 hours after their last write. Directories of instances that are not in `known`
     expire after 24 hours. `now` is a Unix timestamp. The console logs of `applications` do not expire.
     """
-    for directory in logs.iterdir() if logs.is_dir() else ():
-        if directory.is_dir() and not directory.is_symlink():
-            try:
-                _expire(directory, directory.name in known, now, directory.name in applications)
-            except FileNotFoundError:
-                continue  # Renamed or removed concurrently.
-            except OSError as error:  # Never crash the daemon over a log file.
-                logger.warning("failed to remove expired instance logs", directory=str(directory), error=str(error))
+    if logs.is_dir():
+        for directory in logs.iterdir():
+            if directory.is_dir() and not directory.is_symlink():
+                try:
+                    _expire(directory, directory.name in known, now, directory.name in applications)
+                except FileNotFoundError:
+                    continue  # Renamed or removed concurrently.
+                except OSError as error:  # Never crash the daemon over a log file.
+                    logger.warning("failed to remove expired instance logs", directory=str(directory), error=str(error))
 
 
 def _expire(directory: Path, known: bool, now: float, keeps_console: bool) -> None:

@@ -73,10 +73,11 @@ def check_not_member_key(view: View, pair: KeyPair) -> None:
     Raises:
         Invalid: The key belongs to a member.
     """
-    for _id, member in view.all(MEMBERS) if is_clustered(view) else ():
-        is_its = pair.fingerprint == member.next_fingerprint or have_same_key(pair.certificate, member.certificate)
-        if is_its and member.phase != "removed":
-            raise Invalid(f"This key belongs to member {member.name}: the cluster needs a different key")
+    if is_clustered(view):
+        for _id, member in view.all(MEMBERS):
+            is_its = pair.fingerprint == member.next_fingerprint or have_same_key(pair.certificate, member.certificate)
+            if is_its and member.phase != "removed":
+                raise Invalid(f"This key belongs to member {member.name}: the cluster needs a different key")
 
 
 def check_own_key(view: View, number: int, certificate: str) -> None:

@@ -20,13 +20,14 @@ async def add_samples(samples: Samples, node: Node, coverages: Coverages) -> Non
     async for coverage in coverages.scan(view, only_local=is_complete or not is_leader):
         if coverage.subject.member not in others and coverage.state != "Excluded":
             _add_object(samples, view, coverage)
-    for id, target in view.all(TARGETS) if is_leader else ():
-        state = targets.state_of(view, id)
-        has_failed = bool(targets.maintenance_error(target, state))
-        samples.add("lxd_node_backup_target_damaged", bool(state.damage), target.name)
-        samples.add("lxd_node_backup_target_maintenance_failed", has_failed, target.name)
-        if verified_at := state.verification.succeeded_at:
-            samples.add("lxd_node_backup_target_last_verification_timestamp_seconds", verified_at, target.name)
+    if is_leader:
+        for id, target in view.all(TARGETS):
+            state = targets.state_of(view, id)
+            has_failed = bool(targets.maintenance_error(target, state))
+            samples.add("lxd_node_backup_target_damaged", bool(state.damage), target.name)
+            samples.add("lxd_node_backup_target_maintenance_failed", has_failed, target.name)
+            if verified_at := state.verification.succeeded_at:
+                samples.add("lxd_node_backup_target_last_verification_timestamp_seconds", verified_at, target.name)
 
 
 def _add_object(samples: Samples, view: View, coverage: Coverage) -> None:

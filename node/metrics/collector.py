@@ -136,8 +136,9 @@ class Metrics:
         samples.add("lxd_node_ready", not unready_reason(node, self._storage))
         samples.add_histogram("lxd_node_event_loop_lag_seconds", node.log.loop_lag)
         states = Counter(map(self._runner.state, local_instances(node.log)))
-        for state in (RUNNING, FROZEN, STOPPED) if self._runner.discovered.is_set() else ():
-            samples.add("lxd_node_instances", states[state], state.lower())
+        if self._runner.discovered.is_set():
+            for state in (RUNNING, FROZEN, STOPPED):
+                samples.add("lxd_node_instances", states[state], state.lower())
         samples.add("lxd_node_operations_running", sum(not operation.is_final for operation in node.operations.all()))
         for status in (SUCCESS, FAILURE, CANCELLED):
             samples.add("lxd_node_operations_total", node.operations.finished[status], STATUSES[status].lower())

@@ -127,8 +127,9 @@ class MoveRecovery:
         elif ending is Ending.KEEP:
             if intent.side == "send" and self._storage.shared.is_shared(get_instance(self._node, id).pool):
                 await self._root_volumes.acquire_shared(get_instance(self._node, id), intent.snapshots)
-            for volume in intent.replicated if intent.side == "receive" else ():
-                await self.replicator.arrived(volume)
+            if intent.side == "receive":
+                for volume in intent.replicated:
+                    await self.replicator.arrived(volume)
             await self._instances.runner.resume_after_move(id)
         await self.clear_intent(id)
 

@@ -457,9 +457,10 @@ class MoveSource:
         if not custom:
             return self._mounted(instance, snapshot)
         intent = self._node.local_state.get(MOVES, id)
-        for part in intent.volumes if intent else ():
-            if part.id == (snapshot or custom):
-                return self._storage.driver(part.pool).mounted(Volume(part.kind, part.name))
+        if intent:
+            for part in intent.volumes:
+                if part.id == (snapshot or custom):
+                    return self._storage.driver(part.pool).mounted(Volume(part.kind, part.name))
         raise move_db.MoveAborted(instance.name)
 
     async def _report_failure(self, id: str, source: AsyncGenerator[bytes, None]) -> AsyncIterator[bytes]:

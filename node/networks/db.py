@@ -114,13 +114,14 @@ def _check_no_member_in_subnet(view: View, network: Network, config: Mapping[str
     Every member would route that address to its own bridge, which would partition the cluster. Hosts have no
     route to an overlay.
     """
-    for key in ("ipv4.address", "ipv6.address") if is_clustered(view) and network.type != OVERLAY else ():
-        for member in members(view):
-            host = member.address.rpartition(":")[0].strip("[]")
-            if "/" in config.get(key, "") and is_within(host, config[key]):
-                raise Invalid(
-                    f"{key} of network {network.name} must not be in the subnet of member {member.name} ({host})"
-                )
+    if is_clustered(view) and network.type != OVERLAY:
+        for key in ("ipv4.address", "ipv6.address"):
+            for member in members(view):
+                host = member.address.rpartition(":")[0].strip("[]")
+                if "/" in config.get(key, "") and is_within(host, config[key]):
+                    raise Invalid(
+                        f"{key} of network {network.name} must not be in the subnet of member {member.name} ({host})"
+                    )
 
 
 def visible_config(view: View, network: Network, local_member: int, target: int | None) -> dict[str, str]:

@@ -152,8 +152,9 @@ def delete_all(tx: Tx, network: str, member: int | None = None) -> None:
     for _key, record in list(tx.all(FORWARDS, network)):
         if member in (None, record.member):
             bindings.remove(tx, network, record)
-    for address in list(tx.raw_records(LOAD_BALANCERS.name, network)) if member is None else ():
-        tx.delete(LOAD_BALANCERS, address, network)
+    if member is None:
+        for address in list(tx.raw_records(LOAD_BALANCERS.name, network)):
+            tx.delete(LOAD_BALANCERS, address, network)
 
 
 def delete_external(tx: Tx) -> None:

@@ -254,8 +254,9 @@ class Networks(ResourceReconciler[Network]):
                     nursery.start_soon(self._choose_subnet, version, updated)
         except* DriverError as errors:
             raise NodeError(str(errors.exceptions[0])) from None
-        for version in wanted if is_new else ():
-            updated.setdefault(f"ipv{version}.nat", "true")
+        if is_new:
+            for version in wanted:
+                updated.setdefault(f"ipv{version}.nat", "true")
         return updated
 
     async def _find_underlay(self) -> str:

@@ -243,9 +243,10 @@ class Overlays:
         """Note which ports have changed since the previous call, and return the database as of now."""
         log = self._node.log
         changes = log.changes_since(self._index) if log is self._log else None
-        for tracked in self._tracked.values() if changes is None else ():
-            tracked.version = None
-            self._sync_wakeup.set()
+        if changes is None:
+            for tracked in self._tracked.values():
+                tracked.version = None
+                self._sync_wakeup.set()
         for table, network, key in (key for change in changes or () for key in change.keys):
             if table == PORTS.name and network in self._tracked:
                 self._tracked[network].changed.add(key)

@@ -122,14 +122,15 @@ class Dispatcher:
         self._paces = {id: pace for id, pace in self._paces.items() if current.get(id) == pace.channel}
         silent = self._silent()
         # A rehearsed disaster recovery has the channels of the cluster that it copies, and would mislead its readers.
-        for id in () if is_paused(self._node.store.view()) else current.keys() - self._busy:
-            pace = self._paces.setdefault(id, _Pace(current[id]))
-            due, later = self.ledger.due(id, pace.channel, now, silent)
-            if due and pace.next_at <= trio.current_time():
-                self._busy.add(id)
-                nursery.start_soon(self._deliver, id, pace)
-            else:
-                waits.append(pace.next_at - trio.current_time() if due else later - now)
+        if not is_paused(self._node.store.view()):
+            for id in current.keys() - self._busy:
+                pace = self._paces.setdefault(id, _Pace(current[id]))
+                due, later = self.ledger.due(id, pace.channel, now, silent)
+                if due and pace.next_at <= trio.current_time():
+                    self._busy.add(id)
+                    nursery.start_soon(self._deliver, id, pace)
+                else:
+                    waits.append(pace.next_at - trio.current_time() if due else later - now)
         self._changed.set()
         return min(waits)
 

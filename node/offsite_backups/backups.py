@@ -297,5 +297,6 @@ def _host(subject: Subject) -> str:
 
 
 def _record_failure(tx: Tx, series: Iterable[Series], error: BaseException | None) -> None:
-    for subject_series in series if error else ():  # A success is recorded together with its backup.
-        catalog.record_outcome(tx, subject_series, "backup", error)
+    if error:  # A success is recorded together with its backup.
+        for subject_series in series:
+            catalog.record_outcome(tx, subject_series, "backup", error)

@@ -237,9 +237,10 @@ class Restores:
                 cancellation.point_of_no_return()
                 await self._mark(intent, {root.instance: intent.backup for root in intent.roots})
                 await progress.save(msgspec.structs.replace(intent, phase="decided"))
-        for saved in plan.networks.forwards if intent.stack.started else ():
-            with suppress(NodeError):  # The status of the address has the cause.
-                await wait_until_applied(self._node, saved.record.listen_address)
+        if intent.stack.started:
+            for saved in plan.networks.forwards:
+                with suppress(NodeError):  # The status of the address has the cause.
+                    await wait_until_applied(self._node, saved.record.listen_address)
         operation.update(metadata={**(operation.metadata or {}), "snapshot": intent.snapshot})
 
     @asynccontextmanager
@@ -369,8 +370,9 @@ class Restores:
             with cancellation.step():
                 if live := self._instances.runner.live(instance.id):
                     await self._instances.lifecycle.stop_temporarily(instance.id, live, shutdown_timeout(instance))
-        for volume in plan.with_fate("overwrite") if plan.is_stack else ():
-            self._instances.runner.check_volume_not_in_use(volume.id)
+        if plan.is_stack:
+            for volume in plan.with_fate("overwrite"):
+                self._instances.runner.check_volume_not_in_use(volume.id)
 
     async def _stage(self, backup: SavedBackup, plan: Plan, intent: _Intent, operation: Operation) -> None:
         if intent.snapshot:

@@ -157,10 +157,11 @@ class FileRestores:
                 raise NotFound(
                     f"Backup {backup.id} has no {options.path}. The path must not lead through a symbolic link"
                 )
-            for mount in place.mounts if kind == "d" else ():  # Replacing a mount point would unmount its disk.
-                name = posixpath.join(source.path, mount)
-                if await _kind_of(files, name) not in ("", "d"):
-                    await sandbox.run("rm", f"/tree/{name}", writes={"/tree": files})
+            if kind == "d":  # Replacing a mount point would unmount its disk.
+                for mount in place.mounts:
+                    name = posixpath.join(source.path, mount)
+                    if await _kind_of(files, name) not in ("", "d"):
+                        await sandbox.run("rm", f"/tree/{name}", writes={"/tree": files})
             with self._node.locks.session(place.id, (Effect.REPLACES_FILES,)):
                 present_map = await self._disk_idmap(place)
                 if decode(source.idmap) != decode(present_map):

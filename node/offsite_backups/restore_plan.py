@@ -539,16 +539,17 @@ class Planner:
         saved = (*manifest.volumes, *manifest.left_out)
         shared = {self._volume_name(volume) for volume in saved if len(manifest.users_of(volume)) > 1}
         warnings = []
-        for other in manifest.others if self._options.replace else ():
-            present = self._present.get(other.id)
-            is_in_stack = bool(self._options.stack and other.stack)
-            if (
-                present
-                and not is_in_stack
-                and shared.isdisjoint(disk.name for disk in disks.of_instance(self._view, present))
-            ):
-                del self._names[other.id], self._present[other.id]
-                warnings.append(f"Instance {present.name} no longer shares its volumes, and is not restored")
+        if self._options.replace:
+            for other in manifest.others:
+                present = self._present.get(other.id)
+                is_in_stack = bool(self._options.stack and other.stack)
+                if (
+                    present
+                    and not is_in_stack
+                    and shared.isdisjoint(disk.name for disk in disks.of_instance(self._view, present))
+                ):
+                    del self._names[other.id], self._present[other.id]
+                    warnings.append(f"Instance {present.name} no longer shares its volumes, and is not restored")
         return warnings
 
     def _instance(self, saved: SavedInstance, volumes: Sequence[PlannedVolume], warnings: list[str]) -> PlannedInstance:

@@ -234,8 +234,9 @@ class Events:
     async def follow(self, history: History, log: RaftNode) -> None:
         """Publish the lifecycle events of each transaction as it is applied, until cancelled."""
         async for item in history.replay(log, log.state.index):
-            for message in lifecycle(item) if self._listeners else ():
-                self._broadcast("lifecycle", message, clients_only=True)
+            if self._listeners:
+                for message in lifecycle(item):
+                    self._broadcast("lifecycle", message, clients_only=True)
 
 
 def lifecycle(item: Change | Gap) -> Iterator[dict[str, Any]]:

@@ -50,8 +50,9 @@ def _check_nics(tx: Tx, project: str, devices: Devices, previous: Devices) -> No
     """Raise ValueError if a new or changed NIC does not fit its managed network, which need not exist yet."""
     for name, device in sorted(devices.items()):
         nic = expand_network(device)
-        for acl_name in split_list(nic.get(acl.KEY, "")) if device != previous.get(name) else ():
-            get_acl(tx, acl_name, project)
+        if device != previous.get(name):
+            for acl_name in split_list(nic.get(acl.KEY, "")):
+                get_acl(tx, acl_name, project)
         if device == previous.get(name) or nic.get("nictype") != "bridged":
             continue
         network = find_nic_network(tx, device, project)

@@ -124,9 +124,10 @@ class FirstCopies:
         self.summary += [
             f"Address:  {fixed.address}, {', '.join(fixed.targets)}" for fixed in db.addresses(view, group)
         ]
-        for instance in group if shows_unbound else ():
-            phrases = bound_addresses.describe(view, instance, self._node.members)
-            self.summary += [f"Does not follow {instance.name}: {phrase}" for phrase in phrases]
+        if shows_unbound:
+            for instance in group:
+                phrases = bound_addresses.describe(view, instance, self._node.members)
+                self.summary += [f"Does not follow {instance.name}: {phrase}" for phrase in phrases]
 
     def report(self) -> dict[str, list[str]]:
         """Return the operation's metadata, with each line once."""

@@ -360,8 +360,9 @@ def discard_copies(tx: Tx, id: str, successor: str = "") -> None:
             set_replica(tx, id, member, replica, state="discarded")
         else:
             set_replica(tx, id, member, replica, state="retired", successor=successor)
-    for key, copy in list(tx.all(MOVE_COPIES, id)) if not successor else ():
-        tx.put(MOVE_COPIES, key, msgspec.structs.replace(copy, is_discarded=True), id)
+    if not successor:
+        for key, copy in list(tx.all(MOVE_COPIES, id)):
+            tx.put(MOVE_COPIES, key, msgspec.structs.replace(copy, is_discarded=True), id)
     # A member that is setting its old data aside must not record a replica afterwards, which would become an orphan.
     for group in tx.state.groups(DIVERGENCES.name):
         for key in [key for key, left in tx.peek.all(DIVERGENCES, group) if id in left.common]:

@@ -519,10 +519,11 @@ def validate_config(config: Mapping[str, str], profile: bool = False) -> None:
     Raises:
         InvalidKey: Validation failed. Messages match LXD's.
     """
-    for name in sorted(config) if profile else ():
-        for kind in ("volatile", "image"):
-            if name.startswith(f"{kind}."):
-                raise InvalidKey(f"{kind.capitalize()} keys can only be set on instances")
+    if profile:
+        for name in sorted(config):
+            for kind in ("volatile", "image"):
+                if name.startswith(f"{kind}."):
+                    raise InvalidKey(f"{kind.capitalize()} keys can only be set on instances")
     if profile and STACK in config:
         raise InvalidKey(f"{STACK} can only be set on instances, because each joins a stack by itself")
     _check_sysctls(config)

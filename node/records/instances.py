@@ -493,8 +493,9 @@ class InstanceIndex(Generic[K, V]):
         for id in owners(keys):
             for view, sign in ((old, -1), (new, 1)):
                 instance = view.get(INSTANCES, id)
-                for key, value, amount in self._entries(view, id, instance) if instance else ():
-                    changes[key][value] += sign * amount
+                if instance:
+                    for key, value, amount in self._entries(view, id, instance):
+                        changes[key][value] += sign * amount
         for key, amounts in changes.items():
             sums = index.get(key, Map())
             for value, amount in amounts.items():

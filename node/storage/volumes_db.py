@@ -494,8 +494,9 @@ def drop_with_member(tx: Tx, pool_id: str, id: str, snapshots: Collection[str]) 
 def _keep_with_replicas(tx: Tx, id: str, volume: Volume) -> None:
     """Copy the records of a complete volume into its replicas. They describe the orphans that the replicas become."""
     snapshots = dict(tx.peek.all(VOLUME_SNAPSHOTS, id))
-    for member, replica in replicas_of(tx, id).items() if volume.phase == "created" else ():
-        set_replica(tx, id, member, replica, lost_volume=volume, lost_snapshots=replica.lost_snapshots | snapshots)
+    if volume.phase == "created":
+        for member, replica in replicas_of(tx, id).items():
+            set_replica(tx, id, member, replica, lost_volume=volume, lost_snapshots=replica.lost_snapshots | snapshots)
 
 
 def delete_records(tx: Tx, pool_id: str, id: str) -> None:

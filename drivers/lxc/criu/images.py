@@ -133,11 +133,12 @@ def ghosts_without_suffix(images: Path) -> Iterator[str]:
     with _reading(images):
         found = (dict(message) for image in images.glob("remap-fpath.img") for message in _messages(image))
         remaps = {fields[_FILE]: fields for fields in found}
-        for fields in map(dict, _messages(images / "files.img")) if remaps else ():
-            if remap := remaps.get(fields[_ID]):
-                path = dict(_fields(fields[_REGULAR]))[_PATH]
-                if len(path) > _MAX_GHOST_PATH or _is_directory(images, remap):
-                    yield path.decode()
+        if remaps:
+            for fields in map(dict, _messages(images / "files.img")):
+                if remap := remaps.get(fields[_ID]):
+                    path = dict(_fields(fields[_REGULAR]))[_PATH]
+                    if len(path) > _MAX_GHOST_PATH or _is_directory(images, remap):
+                        yield path.decode()
 
 
 def _is_directory(images: Path, remap: Mapping[int, int]) -> bool:

@@ -122,10 +122,11 @@ class Announcement(msgspec.Struct, frozen=True):
 
     def enable_proxying(self) -> None:
         """Let the interface answer for other addresses than its own. That covers only those that are installed."""
-        for template, value in _SYSCTLS[self._version].items() if self.interface else ():
-            file = Path("/proc/sys/net", template.format(self.interface))
-            if file.read_text().strip() != value:
-                file.write_text(value)
+        if self.interface:
+            for template, value in _SYSCTLS[self._version].items():
+                file = Path("/proc/sys/net", template.format(self.interface))
+                if file.read_text().strip() != value:
+                    file.write_text(value)
 
     def install(self) -> bool:
         """Add whatever is missing, and return whether the route was."""

@@ -67,9 +67,10 @@ class BtrfsFormat(StreamFormat):
             paths = await area.copy([*bases, *volumes.values()], freezer)
             if base:
                 await _trim_base(paths[0])
-            for path in paths if description else ():
-                await quotas.limit(path, 0)  # A copy inherits the quota of its source, which may be full.
-                await write_backup_yaml(path, description)
+            if description:
+                for path in paths:
+                    await quotas.limit(path, 0)  # A copy inherits the quota of its source, which may be full.
+                    await write_backup_yaml(path, description)
             layout = await area.split(paths, can_be_listed)
             copies = await trio.to_thread.run_sync(staging.prepare_for_send, paths, (), layout)
             listed = _subvolume_list(volumes, layout[len(bases) :])

@@ -132,9 +132,10 @@ class Lvm(BlockDriver, RecoverableDriver):
                     f'Storage pool "{self.pool}" has no room for another logical volume, which a restore or a shrink '
                     f"needs too: {_MAKE_ROOM}"
                 ) from error
-            for gauge in await self.gauges() if self._thin_pool else ():
-                if gauge.fraction >= 1 and (warning := gauge.warning(self.pool)) not in str(error):
-                    raise DriverError(f"{warning} ({error})") from None
+            if self._thin_pool:
+                for gauge in await self.gauges():
+                    if gauge.fraction >= 1 and (warning := gauge.warning(self.pool)) not in str(error):
+                        raise DriverError(f"{warning} ({error})") from None
             raise
 
     # Volumes.

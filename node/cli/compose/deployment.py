@@ -289,16 +289,20 @@ def up(
     if not dry_run and (protect or (stack.wants_protection and not plan.is_protected(owner, site))):
         operation = protection.begin(project.client, owner.project, stack.services[0].instance, {})
         protection.finish(project.client, owner.project, operation)
-    for volume in () if dry_run or services else plan.data_volumes(owner, site):
-        if RESUME in volume["config"]:
-            project.set_volume_keys(site, volume, {RESUME: ""})
-    for name in () if services else plan.unused_volumes(stack, site):
-        if user := plan.inactive_user(stack, site, name):
-            _note(f'the volume {name} is neither backed up nor moved until {user} has run again, as with "run {user}"')
-            continue
-        pool = project.client.prefix + site.volumes[name]["pool"]
-        command = shell_command("lxc storage volume delete", pool, name, project=owner.project)
-        _note(f'no service mounts the volume {name}. "{command}" deletes its data')
+    if not (dry_run or services):
+        for volume in plan.data_volumes(owner, site):
+            if RESUME in volume["config"]:
+                project.set_volume_keys(site, volume, {RESUME: ""})
+    if not services:
+        for name in plan.unused_volumes(stack, site):
+            if user := plan.inactive_user(stack, site, name):
+                _note(
+                    f'the volume {name} is neither backed up nor moved until {user} has run again, as with "run {user}"'
+                )
+                continue
+            pool = project.client.prefix + site.volumes[name]["pool"]
+            command = shell_command("lxc storage volume delete", pool, name, project=owner.project)
+            _note(f'no service mounts the volume {name}. "{command}" deletes its data')
 
 
 def _note(text: str) -> None:
@@ -337,8 +341,9 @@ def down(target: Target, volumes: bool, yes: bool, named: tuple[str, ...]) -> No
     kept = [] if volumes else plan.data_volumes(owner, site)
     services = [instance["config"].get(SERVICE) for instance in plan.owned_instances(owner, site).values()]
     present = Resumption(plan.is_protected(owner, site), plan.present_address(owner, site, services))
-    for volume in kept if any(present) and not any(plan.resumption(owner, site)) else ():
-        target.project.set_volume_keys(site, volume, {RESUME: json.dumps(present)})
+    if any(present) and not any(plan.resumption(owner, site)):
+        for volume in kept:
+            target.project.set_volume_keys(site, volume, {RESUME: json.dumps(present)})
     for volume in kept:
         mounts = json.dumps(plan.last_mounts(owner, site, volume))
         if mounts != volume["config"].get(MOUNTS, "[]"):

@@ -194,8 +194,9 @@ def _pack_volume(content: Content, count: Callable[[int], None]) -> Iterator[byt
         return
     record = dict[str, FileState]()
     yield from _pack_files(content, top, record, count)
-    for name in () if content.origin else _missing_mount_points(content, record):
-        yield _member(f"{top}/{name}".rstrip("/"), None, (0, 0, 0o755))
+    if not content.origin:
+        for name in _missing_mount_points(content, record):
+            yield _member(f"{top}/{name}".rstrip("/"), None, (0, 0, 0o755))
     if content.origin and not record:
         yield _member(top, None, (0, 0, 0o755))
         record[""] = edits.CREATED_DIRECTORY

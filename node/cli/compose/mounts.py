@@ -128,11 +128,12 @@ class Mounts:
             relative = paths.relative(path, self._options.directory)
             name = remembered.get(path) or self._derived_name(f"bind-{relative}", BOUND, relative)
             self.bound[path] = self._volume(name, {BOUND: relative})
-            for copied, volume in self._copied.items() if path not in earlier else ():
-                if paths.is_below(copied, path) or paths.is_below(path, copied):
-                    self._findings.notes.append(
-                        f'{path} lacks what services have written to its copy. That stays in the volume "{volume}"'
-                    )
+            if path not in earlier:
+                for copied, volume in self._copied.items():
+                    if paths.is_below(copied, path) or paths.is_below(path, copied):
+                        self._findings.notes.append(
+                            f'{path} lacks what services have written to its copy. That stays in the volume "{volume}"'
+                        )
 
     def _undo_binds(self) -> None:
         """Fill `unbound`. The copy from before `--bind` is stale, and so is used again only on request."""
@@ -363,12 +364,13 @@ class Mounts:
             raise ValueError(
                 f"{source} would be a path of a member, not of this machine. Run this command on that member{remedy}"
             )
-        for volume in () if is_bound else filter(self._owner.owns, self._site.volumes.values()):
-            if ORIGINAL in volume["config"] and paths.is_below(source, volume["config"][ORIGINAL]):
-                raise ValueError(
-                    f'the services have their data in the volume "{volume["name"]}", and {source} lacks it. '
-                    f'Write "./{volume["config"][SOURCE]}" to keep that volume, or pass --bind {source}'
-                )
+        if not is_bound:
+            for volume in filter(self._owner.owns, self._site.volumes.values()):
+                if ORIGINAL in volume["config"] and paths.is_below(source, volume["config"][ORIGINAL]):
+                    raise ValueError(
+                        f'the services have their data in the volume "{volume["name"]}", and {source} lacks it. '
+                        f'Write "./{volume["config"][SOURCE]}" to keep that volume, or pass --bind {source}'
+                    )
         if not self._is_local(source):
             self._outside[name].add(f"{'reads' if read_only else 'can change'} {source}")
         self._findings.notes.append(

@@ -21,12 +21,15 @@ def resolve(path: str, directory: str, files: LocalFiles) -> str:
     """
     real = files.resolve(path)
     reached = "/"
-    for name in () if is_below(real, directory) else filter(None, path.split("/")):
-        named = os.path.normpath(PurePosixPath(reached, name))
-        following = files.resolve(named)
-        if is_below(reached, directory) and following != named:
-            raise ValueError(f"{named} leads out of the file's directory, to {real}. If you mean that, name that path")
-        reached = following
+    if not is_below(real, directory):
+        for name in filter(None, path.split("/")):
+            named = os.path.normpath(PurePosixPath(reached, name))
+            following = files.resolve(named)
+            if is_below(reached, directory) and following != named:
+                raise ValueError(
+                    f"{named} leads out of the file's directory, to {real}. If you mean that, name that path"
+                )
+            reached = following
     return real
 
 

@@ -378,9 +378,10 @@ class _Translation:
                         "Run that program as a service too, and use its name"
                     )
                 lines.append(f"{ip_address(address.strip('[]'))} {host}")
-        for peer, key in peers if needs_peers else ():
-            names = " ".join([self._owner.instance_name(peer), *self._aliases(peer, key)])
-            lines += [f"{address} {names}" for address in self._addresses(peer, key) or ["#"]]
+        if needs_peers:
+            for peer, key in peers:
+                names = " ".join([self._owner.instance_name(peer), *self._aliases(peer, key)])
+                lines += [f"{address} {names}" for address in self._addresses(peer, key) or ["#"]]
         return "\n".join(lines) + "\n"
 
     # Ports

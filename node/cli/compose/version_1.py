@@ -97,18 +97,22 @@ def _variable_problems(
     for entry in entries:
         if problem := _syntax_problem(entry, is_for_service=is_for_service):
             yield entry.line, problem
-        for match in _VARIABLE.finditer(entry.value or "") if entry.quote != "'" else ():
-            name = match["name"]
-            if not name:
-                yield entry.line, "a dollar sign is not of the form ${NAME}. If it is no variable, use single quotes"
-                continue
-            value = earlier.get(name, os.environ.get(name))
-            if name in earlier and (name in os.environ or name in outer):
-                yield entry.line, "it uses a variable that is set both in this file and outside of it"
-            elif value is None and is_for_service:
-                yield entry.line, "it uses a variable that is set neither in this file nor in the environment"
-            elif match["default"] and value is not None and (not value or "$" in value):
-                yield entry.line, "it gives a default to a variable that may be empty"
+        if entry.quote != "'":
+            for match in _VARIABLE.finditer(entry.value or ""):
+                name = match["name"]
+                if not name:
+                    yield (
+                        entry.line,
+                        "a dollar sign is not of the form ${NAME}. If it is no variable, use single quotes",
+                    )
+                    continue
+                value = earlier.get(name, os.environ.get(name))
+                if name in earlier and (name in os.environ or name in outer):
+                    yield entry.line, "it uses a variable that is set both in this file and outside of it"
+                elif value is None and is_for_service:
+                    yield entry.line, "it uses a variable that is set neither in this file nor in the environment"
+                elif match["default"] and value is not None and (not value or "$" in value):
+                    yield entry.line, "it gives a default to a variable that may be empty"
         earlier[entry.name] = entry.value or ""
 
 

@@ -69,9 +69,10 @@ def _mismatch(instance_type: str, device: Device) -> str:
 
 def check_local(instance_type: str, config: Mapping[str, str], devices: Devices) -> None:
     """Raise Invalid if one of an instance's own, otherwise valid keys or devices is not for its type."""
-    for key in config if instance_type != CONTAINER else ():
-        if key.startswith(_CONTAINER_KEYS):
-            raise Invalid(f'Invalid config: "{key}" isn\'t supported for "{instance_type}"')
+    if instance_type != CONTAINER:
+        for key in config:
+            if key.startswith(_CONTAINER_KEYS):
+                raise Invalid(f'Invalid config: "{key}" isn\'t supported for "{instance_type}"')
     for name, device in devices.items():
         _refuse(name, _mismatch(instance_type, device))
 

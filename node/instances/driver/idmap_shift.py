@@ -86,9 +86,10 @@ class Shifter:
         if await self._node.store.barrier() is not None:
             raise Unavailable("The UID/GID ownership of the files must be shifted first, which requires cluster quorum")
         old = await self.current_idmap(id, path, recorded())
-        for before, after in ((old, ()), ((), new)) if old != new else ():
-            if before != after:
-                await self._shift(id, path, before, after)
+        if old != new:
+            for before, after in ((old, ()), ((), new)):
+                if before != after:
+                    await self._shift(id, path, before, after)
 
     async def _shift(self, id: str, path: Path, old: IdMap, new: IdMap, intent: ShiftIntent | None = None) -> None:
         await trio.to_thread.run_sync(fsutil.require_no_mounts, path)

@@ -192,16 +192,17 @@ class DeviceManager:
             The names of the containers whose start was interrupted.
         """
         directory, pending = self._directory / "devices", set[str]()
-        for path in directory.iterdir() if directory.is_dir() else ():
-            if path.name not in running:
-                paths = ContainerPaths(self._directory, path.name)
-                try:
-                    if paths.starting.exists():
-                        pending.add(path.name)
-                    checkpoint.abort_restore(paths.logs)  # Abort a CRIU restore that nothing waits for any more.
-                    self.clean(path.name)
-                except Exception as error:  # One container must not prevent the daemon from starting.
-                    logger.error("failed to clean up container devices", instance=path.name, exc_info=error)
+        if directory.is_dir():
+            for path in directory.iterdir():
+                if path.name not in running:
+                    paths = ContainerPaths(self._directory, path.name)
+                    try:
+                        if paths.starting.exists():
+                            pending.add(path.name)
+                        checkpoint.abort_restore(paths.logs)  # Abort a CRIU restore that nothing waits for any more.
+                        self.clean(path.name)
+                    except Exception as error:  # One container must not prevent the daemon from starting.
+                        logger.error("failed to clean up container devices", instance=path.name, exc_info=error)
         return pending
 
     async def _attach(self, instance: Expanded, live: ContainerHandle, context: DeviceContext) -> None:

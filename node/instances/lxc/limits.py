@@ -101,8 +101,9 @@ class CgroupLimits:
                 _volume, source = self._storage.volumes.find_for_disk(project, entry)
             else:
                 source = source_path.volume_of(Path(entry["source"]), self._pools)
-            for disk in disks_of(source) if source.exists() else ():
-                by_device.setdefault(disk, []).append(rates)
+            if source.exists():
+                for disk in disks_of(source):
+                    by_device.setdefault(disk, []).append(rates)
         return by_device
 
     def balance(self, starting: Mapping[str, str]) -> dict[str, str]:

@@ -140,8 +140,9 @@ def update_memberships(tx: Tx) -> None:
             _change_group(tx, INSTANCES.reference(id), old, new)
             if new and id not in tx.restored:
                 joined.setdefault(new, []).append(id)
-    for (project, name), ids in () if tx.is_mandatory else joined.items():
-        _check_joined(tx, tx.get_by_name(PLACEMENT_GROUPS, name, project)[1], ids)
+    if not tx.is_mandatory:
+        for (project, name), ids in joined.items():
+            _check_joined(tx, tx.get_by_name(PLACEMENT_GROUPS, name, project)[1], ids)
 
 
 def _named_by_profile(view: View, id: str) -> tuple[str, str] | None:

@@ -147,11 +147,12 @@ class AddressGuard:
         """Yield other members' instances that have an address in `wanted` on a network spanning members."""
         view = self._node.store.view()
         shared = {address for address in wanted if _spans_members(view, address[0])}
-        for id, record in view.all(INSTANCES) if shared else ():
-            if record.member != self._node.member and id != instance.id:
-                addresses = _addresses(used_by.nics_of(expand(view, id)))
-                if overlap := {address: nic for address, nic in addresses.items() if address in shared}:
-                    yield id, overlap
+        if shared:
+            for id, record in view.all(INSTANCES):
+                if record.member != self._node.member and id != instance.id:
+                    addresses = _addresses(used_by.nics_of(expand(view, id)))
+                    if overlap := {address: nic for address, nic in addresses.items() if address in shared}:
+                        yield id, overlap
 
 
 def _announce_start(tx: Tx, id: str, wanted: Addresses, conflicts: Mapping[str, Addresses]) -> None:

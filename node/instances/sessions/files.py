@@ -105,8 +105,9 @@ async def serve_sftp(
         conflicts = {Effect.REPLACES_FILES} if live else {Effect.REPLACES_FILES, Effect.POWER}
         sessions.enter_context(node.locks.session(id, conflicts))
         view = node.store.view()
-        for volume in () if live else disks.volume_ids(view, expand(view, id)):
-            sessions.enter_context(node.locks.session(volume, {Effect.REPLACES_FILES}))
+        if not live:
+            for volume in disks.volume_ids(view, expand(view, id)):
+                sessions.enter_context(node.locks.session(volume, {Effect.REPLACES_FILES}))
         if node.locks.session_count(id) > MAX_SFTP_SESSIONS:
             raise Unavailable(f"The instance already has {MAX_SFTP_SESSIONS} SFTP sessions. Close some of them")
         if intents.readable(node, id).phase == "moving" or lease.is_handing_over(id):

@@ -56,14 +56,15 @@ def device_spec(instance: Expanded | None) -> DeviceSpec:
     A NIC that comes from a profile has no MAC address, and is skipped, until the instance's next start.
     """
     interfaces = []
-    for name, nic in _maas_nics(instance).items() if instance else ():
-        subnets = {
-            nic[key]: nic.get(address, "").replace("none", "").partition("/")[0]
-            for key, address in _KEYS.items()
-            if nic.get(key)
-        }
-        if subnets and nic.get("hwaddr"):
-            interfaces.append(Interface(nic.get("name", name), nic["hwaddr"].lower(), subnets))
+    if instance:
+        for name, nic in _maas_nics(instance).items():
+            subnets = {
+                nic[key]: nic.get(address, "").replace("none", "").partition("/")[0]
+                for key, address in _KEYS.items()
+                if nic.get(key)
+            }
+            if subnets and nic.get("hwaddr"):
+                interfaces.append(Interface(nic.get("name", name), nic["hwaddr"].lower(), subnets))
     return DeviceSpec(_hostname(instance), tuple(interfaces)) if instance and interfaces else DeviceSpec()
 
 
