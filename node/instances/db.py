@@ -87,7 +87,7 @@ from lxdnode.node.storage import backup_db, disks
 from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View
 
 Reconfigure = Callable[[Tx], None]
-"""Calls `update` for an instance that has just arrived in another project, and still has its former profiles."""
+"""Callback that calls `update` for an instance that has just moved to another project with its old profiles."""
 DEFAULT_PROFILES = ("default",)
 _NOTHING: Mapping[str, str] = MappingProxyType({})
 _CREATING = "Failed creating instance record"
@@ -122,14 +122,15 @@ class InstanceSpec:
         created_at: Unix timestamp, or None for now.
         source_config: Configuration and devices of the source instance. Unsupported keys in it, such as those of a
             newer server, are preserved.
-        is_new: It has no other instance as its source, so it gets the settings that its image needs, and is refused
-            if it asks for a failover that cannot work.
+        is_new: The instance is not made from another instance. It therefore gets the settings that its image needs, and
+            is refused if it asks for a failover that cannot work.
         is_adopted: The instance's volume is already here, so its configuration may exceed the bounds.
-        is_restored: It comes from a backup or an orphaned volume, so it may break its placement group.
+        is_restored: The instance comes from a backup or an orphaned volume, so it may break its placement group.
         overlay_addresses: The IP addresses that its NICs on overlays get if they are free, by device.
-        is_copy: It is a second instance beside its source. Only `as_copy` sets this.
+        is_copy: The instance is a copy that exists alongside its source. Only `as_copy` sets this.
         refreshed_from: See `Status`.
-        is_returning: It returns to its project from the trash or an off-site backup, so no client has chosen its UUID.
+        is_returning: The instance returns to its project from the trash or an off-site backup, so no client has chosen
+            its UUID.
         alias_sharers: The UUIDs of the instances with which it has shared DNS aliases, and may share them again.
     """
 
@@ -165,13 +166,13 @@ def as_copy(
     *,
     own_disks: Collection[str] = (),
 ) -> InstanceSpec:
-    """Return the specification of a second instance, which has nothing that identifies its original to others.
+    """Return the specification for a copy of an instance, without the settings that identify the original.
 
     The copy of a stack's instance gets the custom volumes of the original read-only. A caller may add settings
     afterwards, such as the name of a new stack.
 
     Args:
-        original: See `identity.remove`, and likewise for `bridged`.
+        original: The original's configuration and devices. This and `bridged` are passed to `identity.remove`.
         own_disks: The devices that the client has chosen, or that attach other volumes than those of the original.
     """
     config, devices = identity.remove(wanted.config, wanted.devices, original, bridged)
@@ -504,7 +505,7 @@ def record_rebuild(tx: Tx, id: str, image_keys: Mapping[str, str], architecture:
 
 
 def record_refresh(tx: Tx, id: str, source: str) -> None:
-    """Record the `volatile.uuid` of the source of a refresh, by which `update` recognizes the source's settings."""
+    """Record the `volatile.uuid` of a refresh's source, so that `update` can recognize the source's settings."""
     status = expand(tx, id).status
     if status.refreshed_from != source:
         tx.put(STATUS, id, msgspec.structs.replace(status, refreshed_from=source))
@@ -686,7 +687,7 @@ def _check_volumes_kept(tx: Tx, old: Expanded, new: Expanded, *, is_reconfigured
 
 
 def add_to_trash(tx: Tx, id: str, requestor: str) -> None:
-    """Have the deletion that this transaction begins keep an instance in the trash, unless it is ephemeral."""
+    """Make the deletion that begins in this transaction move the instance to the trash, unless it is ephemeral."""
     instance = expand(tx, id)
     if not instance.record.ephemeral:
         held = (tx.get(HELD_ALLOCATIONS, id) or HeldAllocation()).amounts
@@ -780,7 +781,8 @@ def transition(
     Args:
         stateful: Whether the stopped instance has a checkpoint. None leaves this unchanged.
         host_names: The host interfaces of the running instance's NICs, by device. None leaves them unchanged.
-        needs: See `Status`. None leaves them unchanged. They end with the running state, unless that is saved.
+        needs: The host features that a virtual machine's running state depends on (`Status.needs`). None leaves them
+            unchanged. A stop clears them, unless the running state is saved.
         **changed: Volatile keys to set, with `__` in place of dots, as in `last_state__power`. None removes a key.
     """
     instance, status = _get(tx, id), tx.get(STATUS, id) or Status()

@@ -66,7 +66,10 @@ def of_instance(view: View, instance: Expanded) -> list[Endpoint]:
 
 
 def dependencies(view: View, id: str) -> object:
-    """Return a value that changes when an instance's endpoints may change, although its records and member do not."""
+    """Return a value that changes when an instance's endpoints may have changed for an outside reason.
+
+    Changes to the instance's own records or to its member are not covered.
+    """
 
     def shared() -> object:
         bridges = [id for id, network in view.all(NETWORKS) if network.type == "bridge"]

@@ -1,4 +1,8 @@
-"""Decide which instances are protected, and refuse protection for those that could not start on another member."""
+"""Decide which instances are protected, and refuse protection for those that could not start on another member.
+
+A protected instance is one that the cluster starts on another member if its own member fails. It may run only while its
+member holds a lease, which is a time-limited permission from the cluster (see `fencing`).
+"""
 
 from collections.abc import Iterable, Mapping
 from ipaddress import ip_address
@@ -32,7 +36,7 @@ def is_requested(view: View, instance: Instance) -> bool:
 
 
 def is_eligible(view: View, id: str) -> bool:
-    """Return whether an instance exists, asks for failover and could start elsewhere. It is then replicated."""
+    """Return whether an instance exists, asks for failover and could start elsewhere. Such instances are replicated."""
     instance = view.get(INSTANCES, id)
     if instance is None or instance.phase in ("pending", "deleting") or not is_requested(view, instance):
         return False
@@ -40,12 +44,12 @@ def is_eligible(view: View, id: str) -> bool:
 
 
 def threshold(view: View) -> int:
-    """Return the duration of a lease in seconds, or 0 if failover is switched off."""
+    """Return the seconds for which a member's failover lease is valid, or 0 if failover is switched off."""
     return int(value_of(view, 0, HEALING_THRESHOLD))
 
 
 def is_protected(view: View, id: str) -> bool:
-    """Return whether an instance may run only under its member's lease."""
+    """Return whether an instance is protected by failover, and so may run only while its member holds a lease."""
     return bool(threshold(view)) and is_eligible(view, id)
 
 
@@ -97,14 +101,14 @@ def needs_replica(view: View, instance: Expanded) -> bool:
 
 
 def workload(instance: Expanded) -> placement.Workload:
-    """Return what an instance needs from the member that it fails over to. Its volumes come along."""
+    """Return what an instance needs from the member that it fails over to, given that its volumes move with it."""
     return placement.Workload(
         instance.project, instance.record.architecture, instance.config, id=instance.id, type=instance.type
     )
 
 
 def obstacle(view: View, instance: Expanded) -> str:
-    """Return what ties an instance to its host, or "" if nothing does."""
+    """Return why an instance is tied to its host and so cannot fail over, or "" if it is not."""
     if instance.record.ephemeral:
         return "it is ephemeral"
     if reason := _pool_obstacle(view, instance.record.pool):
@@ -172,7 +176,7 @@ def cluster_obstacle(view: View, instance: Expanded) -> str:
 
 
 def volume_obstacle(view: View, instance: Expanded) -> str:
-    """Return which of an instance's custom volumes cannot come along and why, or "" if all can."""
+    """Return which custom volume of an instance cannot fail over with it and why, or "" if all of them can."""
     for disk in disks.of_instance(view, instance):
         if not disk.volume:
             return f'the volume of its device "{disk.device}" does not exist on its member'
@@ -221,8 +225,9 @@ def configured_standby(group: Iterable[Expanded]) -> str:
 def check(tx: Tx, id: str) -> None:
     """Raise Invalid if an instance asks for failover, but could not start on another member.
 
-    Instances that merely share a volume with it need not ask for failover yet, because clients change one instance at
-    a time. What is protected already stays changeable while the cluster lacks members, as after a site's recovery.
+    Instances that merely share a volume with it need not ask for failover yet, because clients change one instance at a
+    time. An instance that is already protected can still be changed while the cluster has too few members, as it has
+    after a disaster recovery.
     """
     view = tx.preview()
     instance = expand(view, id)

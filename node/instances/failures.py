@@ -20,10 +20,10 @@ class FailureState(msgspec.Struct, frozen=True):
     """Why an instance has last ended by itself, or has not started.
 
     Attributes:
-        is_restarting: It waits for a restart, or has ended again and again.
+        is_restarting: The instance waits for a restart, or keeps exiting.
         reason: A clause such as "it was killed for lack of memory (exit status 137)".
-        exit_status: That of a container's init, with 128 + N for signal N. Null if it is unknown.
-        restarts: Automatic restarts since it has last run for a minute, including one that it waits for.
+        exit_status: The exit status of a container's init, with 128 + N for signal N. Null if it is unknown.
+        restarts: Automatic restarts since the instance has last run for a minute, including a pending restart.
     """
 
     is_restarting: bool
@@ -44,7 +44,7 @@ def failure_of(view: View, instance: Expanded) -> FailureState | None:
 
 
 def is_looping(failure: FailureState) -> bool:
-    """Return whether an instance ends again and again. This stays true during its short runs."""
+    """Return whether an instance is in a restart loop. This stays true during the short runs between its exits."""
     return failure.is_restarting and failure.restarts >= _LOOP_RESTARTS
 
 

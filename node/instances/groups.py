@@ -24,7 +24,7 @@ STOP_PRIORITY = "boot.stop.priority"
 
 
 def of(view: View, instance: Expanded) -> list[Expanded]:
-    """Return the group of an instance, oldest first. It has `instance` itself, whatever that one's phase."""
+    """Return the instances in an instance's group, oldest first. This includes `instance` itself, in any phase."""
     if stacks.is_one_off(instance.record) or not (stacks.name_of(instance.record) or disks.local(view, instance)):
         return [instance]
     known = _known(view)
@@ -62,7 +62,10 @@ def _find(view: View, instance: Expanded) -> Mapping[str, Expanded]:
 
 
 def once(view: View, group: Sequence[Expanded], key: Hashable, compute: Callable[[], T]) -> T:
-    """Return a fact about a whole group as `View.cached` does. Each instance asks for it, and there may be hundreds."""
+    """Compute a fact about a whole group once per database view, and cache it with `View.cached`.
+
+    Each instance of the group asks for the same fact, and a group can have hundreds of instances.
+    """
     known = _known(view).get(group[0].id, {})
     is_known = len(known) == len(group) and all(
         instance is known.get(instance.id) or instance == known.get(instance.id) for instance in group

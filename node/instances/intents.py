@@ -96,7 +96,7 @@ class UpdateIntent(msgspec.Struct, frozen=True, kw_only=True):
         phase: With `new`, the snapshots are complete and the files may differ from them. With `old`, the files are
             still or again those of the old version.
         snapshot: Name of the snapshots of the instance and of `volumes`.
-        fingerprint: That of the new image. Likewise `digest`.
+        fingerprint: The fingerprint of the new image. `digest` is that image's digest.
         runs: The instance was running, or was about to start.
         volumes: IDs of the custom volumes that a rollback restores.
         error: Why the update is being rolled back, or "".
@@ -112,7 +112,7 @@ class UpdateIntent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MoveIntent(msgspec.Struct):
-    """Intent record for an instance move. The local data is retired if the instance ends up elsewhere.
+    """Intent record for an instance move. The local data is deleted if the instance ends up elsewhere.
 
     Attributes:
         side: Role of this member. With "take", the other member is offline and this one decides the outcome alone. With
@@ -260,10 +260,10 @@ def instances_awaiting_recovery(node: Node) -> set[str]:
 
 
 async def wait_for_recovery(node: Node, id: str) -> None:
-    """Wait for crash recovery if it has work to do on an instance or its volumes. Others need no quorum.
+    """Wait for crash recovery if it has work to do on an instance or its volumes. Otherwise, return at once.
 
     Raises:
-        Unavailable: It has, and there is no quorum.
+        Unavailable: The instance needs recovery, and there is no quorum.
     """
     if id not in node.unrecovered:
         return
@@ -290,7 +290,7 @@ def departures(local_state: LocalState) -> set[str]:
 
 
 def is_receiving(node: Node) -> bool:
-    """Return whether a move to this member is in progress. Nothing is locked here between its passes."""
+    """Return whether a move to this member is in progress. Locks do not show that, as none is held between passes."""
     view = node.store.view()
     return any(
         (instance := view.get(INSTANCES, id)) and instance.operation == intent.operation

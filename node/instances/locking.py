@@ -33,8 +33,9 @@ async def locked(
 
     Args:
         others: IDs of further instances, which are locked at the same moment and checked in the same way.
-        volumes: Likewise, the IDs of custom volumes.
-        patience: Seconds to wait for a long action on the instances, or None for no limit. It rules out `volumes`.
+        volumes: IDs of custom volumes, which are also locked at the same moment and checked.
+        patience: Seconds to wait for a long action on the instances, or None for no limit. This cannot be combined with
+            `volumes`.
         name: The qualified name by which a client has asked for the instance, if it must still have that name.
 
     Raises:
@@ -60,7 +61,7 @@ async def locked(
 
 
 def check_lockable(node: Node, id: str, action: Action) -> Instance:
-    """Return an instance's record, or raise as `locked` does if its member or phase rules an action out."""
+    """Return an instance's record, or raise the errors of `locked` if its member or phase forbids `action`."""
     record = current(node, id)
     if record.phase not in _OTHER_PHASES.get(action, ()):
         check_created(record)

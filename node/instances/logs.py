@@ -50,7 +50,7 @@ def check_dedicated_directory(logs: Path) -> None:
 
 
 def usage(directory: Path, view: View, project: str) -> int:
-    """Return the bytes that the logs of a project's instances count in a state directory. This call blocks."""
+    """Return the bytes of instance logs in a state directory that count towards a project's limit. This call blocks."""
     total = 0
     for name in view.raw_records(NAMES.name, names_group(INSTANCES.kind, project)):
         for file in InstancePaths(directory, qualify(project, name)).logs.glob("*"):

@@ -16,12 +16,12 @@ from lxdnode.node.store.tables import View
 
 
 def is_beside(instance: Instance, one_off: Instance) -> bool:
-    """Return whether a one-off runs beside an instance's stack."""
+    """Return whether the one-off container `one_off` was started for the stack that `instance` belongs to."""
     return stacks.key_of(instance) == (one_off.project, one_off.config[STACK])
 
 
 def obstacle(view: View, instance: Expanded) -> str:
-    """Return why a one-off may not run now, or "". For any other instance, the result is ""."""
+    """Return why a one-off container may not run now, or "" if it may run or is not a one-off."""
     if not stacks.is_one_off(instance.record):
         return ""
     stack = instance.record.config[STACK]

@@ -77,7 +77,10 @@ def retry(tx: Tx, id: str) -> None:
 
 
 def describe_owner(view: View, id: str, name: AliasName) -> str:
-    """Return which other instance has a name, in words that the project of the instance `id` may see, or ""."""
+    """Describe the other instance that has a DNS name, or return "" if there is none.
+
+    The description reveals only what the project of the instance `id` may see.
+    """
     instance = view.get(INSTANCES, id)
     others = _namesakes(view, id, name) or _other_owners(view, id, name)
     other = view.get(INSTANCES, others[0]) if others else None

@@ -1,5 +1,7 @@
 """Keep the ports of overlays in line with the NICs of instances, in the transaction that changes either.
 
+A port is the database record of one NIC on an overlay network, with its MAC and IP addresses.
+
 `update_affected` runs after every transaction function, so no way of adding, moving or removing a NIC can miss it. If a
 profile or a subnet affects more ports than fit into a transaction, all are validated and the leader writes the rest.
 The forwards that are bound to an instance change together with its ports.
@@ -98,7 +100,7 @@ def require_all(tx: Tx, id: str) -> None:
 
 
 def prefer(tx: Tx, id: str, addresses: Mapping[str, list[str]]) -> None:
-    """Have a new instance's NICs get back the IP addresses in its backup, which forwards and ACLs may name."""
+    """Make a new instance's NICs prefer the IP addresses in its backup, because forwards and ACLs may name them."""
     released = [
         entry
         for device, network in _overlays(tx, expand(tx, id)).items()
@@ -109,7 +111,7 @@ def prefer(tx: Tx, id: str, addresses: Mapping[str, list[str]]) -> None:
 
 
 def give_back(tx: Tx, addresses: Mapping[str, Mapping[str, list[str]]], others: Collection[str]) -> None:
-    """Give the NICs of stopped instances the IP addresses that they had in a backup, unless another NIC has those.
+    """Give the NICs of stopped instances the IP addresses that they had in a backup, unless those are now in use.
 
     Args:
         addresses: The addresses by instance ID and device.
@@ -137,7 +139,7 @@ def check_new_macs(view: View, id: str, given: dict[str, str]) -> None:
 
 
 def has_backlog(view: View) -> bool:
-    """Return whether the ports of some instances may be outdated."""
+    """Return whether ports remain to be updated because they did not all fit into one transaction."""
     return view.get(PORT_BACKLOG, _BACKLOG) is not None
 
 
@@ -149,7 +151,7 @@ async def work_off_backlog(store: Store, raft: RaftNode) -> None:
 
 
 def continue_backlog(tx: Tx) -> None:
-    """Update the ports of the next instances, if there is a backlog."""
+    """Write the next batch of the ports that did not fit into their transaction, if any remain."""
     if (backlog := tx.get(PORT_BACKLOG, _BACKLOG)) is None:
         return
     left = sorted(id for id in tx.peek.raw_records(INSTANCES.name, "") if id >= backlog.next_instance)

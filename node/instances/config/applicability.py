@@ -43,12 +43,12 @@ _MAX_SHARE_NAME = 32
 
 
 def applies(instance_type: str, device: Device) -> bool:
-    """Return whether a valid device is one for an instance type."""
+    """Return whether a device, which must be valid, applies to an instance type."""
     return not _mismatch(instance_type, device)
 
 
 def select(instance_type: str, config: Mapping[str, str], devices: Devices) -> tuple[dict[str, str], Devices]:
-    """Return those settings of an instance's profiles that can become its own."""
+    """Return the keys and devices that apply to an instance type, out of those from an instance's profiles."""
     foreign = () if instance_type == CONTAINER else _CONTAINER_KEYS
     keys = {key: value for key, value in config.items() if not key.startswith(foreign)}
     return keys, {name: device for name, device in devices.items() if applies(instance_type, device)}

@@ -1,4 +1,6 @@
-"""What identifies an instance to others, and what a second instance therefore does not inherit.
+"""The settings that identify an instance to others, and that a copy of the instance therefore does not inherit.
+
+Each such setting, like the UUID or a MAC address, is called a trait. `TRAITS` lists them.
 
 Every way of making a second instance removes these settings through `db.as_copy`: a copy, and an import, a restore or
 an adoption under another name. Whatever replaces the original keeps them. A published image has no settings at all.
@@ -24,12 +26,13 @@ _Devices = Mapping[str, Mapping[str, str]]
 
 
 class Trait(NamedTuple):
-    """One thing by which others know an instance.
+    """A setting that identifies an instance to others, such as its UUID or a MAC address.
 
     Attributes:
-        keys: Patterns of the instance keys that hold it.
-        nic_keys: The keys of a NIC that hold it.
-        stays_on_bridge: `lxc copy` keeps it on a bridged NIC, as in LXD. Only one of the two instances can then run.
+        keys: Patterns of the instance keys that hold the trait.
+        nic_keys: The keys of a NIC that hold the trait.
+        stays_on_bridge: `lxc copy` keeps the trait on a bridged NIC, as in LXD. Only one of the two instances can then
+            run.
     """
 
     keys: tuple[str, ...] = ()
@@ -79,7 +82,10 @@ def remove(
 def keep_present(
     present: Expanded, config: Mapping[str, str], devices: _Devices, bridged: Collection[str] = ()
 ) -> tuple[Config, Devices]:
-    """Return the settings of another instance with the `TRAITS` of the `present` one, which is to get the settings."""
+    """Return `config` and `devices` with their identifying settings replaced by those of the instance `present`.
+
+    Use this when `present` takes over the settings of another instance, but must keep its own identity.
+    """
     own, local = remove(config, devices, bridged=bridged)
     own |= {key: value for key, value in present.local.items() if _is_trait(key)}
     for name, device in local.items():
@@ -105,12 +111,15 @@ def _has_data(device: Mapping[str, str]) -> bool:
 
 
 def comes_from_stack(present: Expanded, config: Mapping[str, str]) -> bool:
-    """Return whether a foreign configuration (see `is_foreign`) is from a stack to which `present` does not belong."""
+    """Return whether `config`, which is another instance's, names a stack to which `present` does not belong."""
     return config.get(STACK, "") not in ("", present.local.get(STACK))
 
 
 def keep_present_volumes(present: Expanded, devices: _Devices) -> Devices:
-    """Return the devices for a refreshed copy of a stack's instance. Its disks stay, and new ones are read-only."""
+    """Return the devices for a refreshed copy of a stack's instance.
+
+    The disks that the copy already has stay as they are, and new disks are read-only.
+    """
     own = present.record.devices
     kept = {name: dict(own[name]) for name, device in devices.items() if _has_data(device) and name in own}
     return with_read_only_volumes(devices) | kept
@@ -158,18 +167,21 @@ def with_inactive_aliases(volatile: Mapping[str, str], local: _Devices, expanded
 
 
 def holders(view: View, uuid: str) -> dict[str, Instance]:
-    """Return the instances of all projects that have a `volatile.uuid` by ID, except those that are being deleted."""
+    """Return the instances, in any project, whose `volatile.uuid` is `uuid`.
+
+    The result is keyed by instance ID. Instances that are being deleted are left out.
+    """
     records = {id: view.get(INSTANCES, id) for id in _by_uuid.get(view, uuid)} if uuid else {}
     return {id: record for id, record in records.items() if record and record.phase != "deleting"}
 
 
 def holder_in(view: View, project: str, uuid: str) -> str | None:
-    """Return the ID of the instance of a project that has a `volatile.uuid`. It is unique only within a project."""
+    """Return the ID of a project's instance whose `volatile.uuid` is `uuid`. A UUID is unique only within a project."""
     return min((id for id, record in holders(view, uuid).items() if record.project == project), default=None)
 
 
 def is_foreign(view: View, present: Expanded, config: Mapping[str, str], *, is_restored: bool) -> bool:
-    """Return whether a new configuration of an instance is that of its original, as the UUID in it shows.
+    """Return whether a copy is being given the configuration of its original, judging by the UUID in `config`.
 
     `lxc copy --refresh` ends with such an update, and so does the restore of a snapshot that came with a copy.
     """
@@ -180,10 +192,12 @@ def is_foreign(view: View, present: Expanded, config: Mapping[str, str], *, is_r
 
 
 def chosen_for_copy(view: View, config: Mapping[str, str]) -> Config:
-    """Return the keys in the final update of a refresh that the client has set, as a comparison with the source shows.
+    """Return the keys that the client has overridden in the configuration update that ends `lxc copy --refresh`.
 
-    The result is empty if the source is on another server. It has no `TRAITS`, because the source may have given one
-    up during the refresh.
+    These are the keys whose values differ from those of the source instance.
+
+    The result is empty if the source is on another server. Identifying settings (`TRAITS`) are never returned, because
+    the source may have given one up during the refresh.
     """
     sources = holders(view, config.get(UUID, "")).values()
     return {

@@ -21,7 +21,7 @@ _WITHOUT_9P = ("almalinux", "centos", "openeuler", "oracle", "rocky", "springdal
 
 
 def missing_settings(instance_type: str, config: Mapping[str, str], devices: Devices) -> tuple[Config, Devices]:
-    """Return the keys and devices that an image needs, and on which the expanded `config` and `devices` are silent."""
+    """Return the keys and devices that an image requires, and that the expanded `config` and `devices` do not set."""
     if instance_type == CONTAINER:
         return {}, {}
     keys = {}

@@ -1,4 +1,4 @@
-"""What an instance keeps when its configuration is replaced by that of a snapshot, a backup or its original.
+"""The settings that an instance keeps when its configuration is replaced by that of a snapshot, backup or original.
 
 Whoever restores data wants the old data back, and does not expect to lose the protection that was set up since.
 """
@@ -34,9 +34,12 @@ def keep_present(
     devices: Mapping[str, Mapping[str, str]],
     profiles: list[Profile],
 ) -> tuple[Config, Devices]:
-    """Return other settings for an instance, with its present protection, backup schedule, stack and fixed address.
+    """Return replacement settings for an instance, adjusted so that the instance stays protected.
 
-    Where the other `profiles` would change one of these, the present value becomes a setting of the instance itself.
+    The instance `present` keeps its current protection, backup schedule, stack and fixed address.
+
+    Where the new `profiles` would change one of these settings, the current value becomes a setting of the instance
+    itself.
     """
     own = {key: value for key, value in config.items() if key not in _KEPT_KEYS}
     own |= {key: present.local[key] for key in _KEPT_KEYS if key in present.local}

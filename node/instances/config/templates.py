@@ -7,7 +7,7 @@ from lxdnode.node.records.instances import Expanded
 
 
 def triggers(instance: Expanded) -> list[str]:
-    """Return the triggers of the next start: any in `volatile.apply_template`, and `start`."""
+    """Return the template triggers of an instance's next start: any in `volatile.apply_template`, and `start`."""
     pending = instance.status.volatile.get("volatile.apply_template")
     return [*([pending] if pending else []), "start"]
 

@@ -47,8 +47,9 @@ def check_source_fits(instance: Expanded, size: int) -> None:
 
 
 def is_written_in_place(instance: Expanded) -> bool:
-    """Return whether btrfs overwrites an instance's new disks.
+    """Return whether btrfs should write an instance's new disks in place, instead of using copy-on-write.
 
-    With failover, each replication takes a snapshot, after which a write is copied anyway. So the checksums stay.
+    With failover, each replication takes a snapshot, after which a write is copied anyway. Such an instance therefore
+    keeps copy-on-write, and with it the checksums of btrfs.
     """
     return not is_true(instance.config.get(FAILOVER))

@@ -37,7 +37,7 @@ def move_obstacle(config: Mapping[str, str], devices: Devices) -> str:
 
 
 def describe_pause(memory: str) -> str:
-    """Return a sentence about the pause of a move that saves and loads a `limits.memory` of this value."""
+    """Describe the pause of a move that saves and loads a guest's memory, given the guest's `limits.memory`."""
     cause = "It is paused while its memory is written to shared storage and read back"
     if memory.endswith("%"):  # Only its member knows how much that is.
         return f"{cause}: up to about {2 * (1 << 30) // _ASSUMED_RATE} seconds per GiB at {_ASSUMED_RATE >> 20} MiB/s"

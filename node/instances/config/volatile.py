@@ -41,7 +41,10 @@ def split(config: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
 
 
 def check_restored(instance: Expanded, action: str) -> None:
-    """Raise Invalid if an instance may have both restored and newer data. `action` is a verb, such as "start"."""
+    """Raise Invalid if an unfinished restore may have left an instance with a mix of restored and newer data.
+
+    `action` is the refused action as a verb, such as "start".
+    """
     if backup := instance.status.volatile.get(UNFINISHED_RESTORE):
         raise Invalid(
             f'Cannot {action} "{instance.name}": the restore of backup {backup} has not finished, so its volumes may '
@@ -51,7 +54,10 @@ def check_restored(instance: Expanded, action: str) -> None:
 
 
 def without_disk_idmap(config: Mapping[str, str]) -> dict[str, str]:
-    """Drop the ID maps in use from a creation request. The source determines the on-disk map, and a start the other."""
+    """Remove `volatile.last_state.idmap` and `volatile.idmap.current` from a creation request's configuration.
+
+    The instance's source determines the first key, and each start sets the second.
+    """
     dropped = ("volatile.last_state.idmap", "volatile.idmap.current")
     return {key: value for key, value in config.items() if key not in dropped}
 
@@ -66,7 +72,10 @@ def without_foreign_macs(view: View, project: str, volatile: Mapping[str, str]) 
 
 
 def with_own_macs(view: View, project: str, old: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
-    """Keep an instance's MAC addresses where a restored snapshot has those of an instance in a separated project."""
+    """Return a restored snapshot's volatile keys without the MAC addresses that belong to another project.
+
+    If the instance may not share a MAC address in `given` with that project, it keeps its address from `old`.
+    """
     kept = {key: old.get(key, "") for key in _foreign_macs(view, project, given)}
     return without_empty({**given, **kept})
 
@@ -102,7 +111,7 @@ def merge_update(old: Mapping[str, str], given: Mapping[str, str]) -> dict[str, 
 
 
 def with_kind(volatile: Mapping[str, str], config: Mapping[str, str]) -> dict[str, str]:
-    """Return a container's volatile keys with the one by which clients recognize an application set or removed."""
+    """Return a container's volatile keys, updated to tell clients whether it is an application container."""
     if is_application(config):
         return {**volatile, _IS_APPLICATION: "true"}
     return {key: value for key, value in volatile.items() if key not in (_IS_APPLICATION, EXIT_STATUS)}

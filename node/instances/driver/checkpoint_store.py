@@ -1,4 +1,4 @@
-"""Where the instance drivers keep checkpoints, and what becomes of one whose creation a daemon crash interrupted."""
+"""Locate and delete the checkpoints of instances, and clean up checkpoints that a daemon crash has interrupted."""
 
 from collections.abc import Collection
 from pathlib import Path
@@ -14,7 +14,7 @@ from lxdnode.node.storage.manager import Storage
 
 
 class CheckpointStore:
-    """What is the same for the checkpoints of all instance types. Methods take instance IDs."""
+    """The checkpoint operations that are the same for all instance types. Methods take instance IDs."""
 
     def __init__(self, node: Node, storage: Storage) -> None:
         self._node = node

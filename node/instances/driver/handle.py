@@ -55,7 +55,7 @@ class InstancePaths:
         """Exists from the end of an application until the next start."""
 
     def exit_status(self) -> int | None:
-        """Return how an application has ended since its last start, with 128 + N for signal N, or None."""
+        """Return an application's exit status since its last start, with 128 + N for signal N, or None."""
         try:
             return exit_status(int(self.wait_status.read_text()))
         except (OSError, ValueError):
@@ -163,7 +163,9 @@ class ConsoleClients:
 
     @asynccontextmanager
     async def register(self, kind: str, *, force: bool) -> AsyncIterator[trio.CancelScope]:
-        """Register a session during the block, and yield a scope for it to enter, which a takeover cancels.
+        """Register a console session during the block, and yield a cancel scope for the session to enter.
+
+        The scope is cancelled when another client takes the console over.
 
         Args:
             force: First end the other sessions of this kind, and wait until they have left their blocks.
@@ -228,7 +230,8 @@ class InstanceHandle(ABC):
         attached_devices: The devices that are actually attached.
         lock: Held while the applied configuration or the devices change.
         health: None without a health check.
-        failed_write: None unless the storage has paused the instance. Its driver then tries to resume it.
+        failed_write: None unless the storage has paused the instance. The instance driver then tries to resume the
+            instance.
         needs: The `Status.needs` that are recorded with its start.
         report_state: Records the instance's state after its runtime has frozen it. The runner sets this.
         report_event: `Runner.transition`, for the drivers, which cannot import it. The runner sets this.
@@ -340,11 +343,11 @@ class InstanceHandle(ABC):
         """Return the statistics for the metrics, with the file systems at the given guest paths."""
 
     def main_process(self) -> MainProcess:
-        """Return the identity of the application, or the defaults of a command for any other instance."""
+        """Return the user, directory and other settings of an application's process, or defaults if there is none."""
         return MainProcess()
 
     async def complete_usage(self, measured: Usage) -> Usage:
-        """Return the result of `usage` with the figures that only the guest knows, if the host cannot see into it."""
+        """Add the figures that only the guest knows to the result of `usage`, if the host cannot measure them."""
         return measured
 
     @abstractmethod
@@ -372,7 +375,7 @@ class InstanceHandle(ABC):
         """Set the size of the console."""
 
     def enforces(self, key: str, config: Mapping[str, str]) -> bool:
-        """Return whether the guest is bound by the value that the `limits.*` key `key` has in `config`."""
+        """Return whether the limit `key`, with its value in `config`, is in effect on the running guest."""
         return self.applied.get(key) == config.get(key)
 
     def live_disks(self) -> Mapping[str, LiveDisk]:
@@ -386,10 +389,10 @@ class InstanceHandle(ABC):
         return self.live_disks().get(roots[0]) if roots else None
 
     async def announce_disk_size(self, instance: Expanded) -> None:  # noqa: B027
-        """Tell the guest that its root disk has grown to the configured size. An instance sees that by itself."""
+        """Tell the guest that its root disk has grown to the configured size. A container needs no notice."""
 
     async def probe_addresses(self) -> ProbeAddresses:
-        """Return where health checks connect, in order. The guest must not be able to direct them elsewhere."""
+        """Return the addresses that health checks try, in order. The guest must not be able to choose them."""
         return {}
 
     async def connect_display(self, protocol: str) -> trio.abc.Stream:

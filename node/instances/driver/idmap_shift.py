@@ -56,7 +56,7 @@ class Shifter:
         return self._node.local_state.names(self._kind)
 
     def interrupted_ids(self) -> Iterator[str]:
-        """Like `unfinished_ids`, but without the volumes that a start is shifting right now."""
+        """Return the IDs of the volumes with an unfinished shift, except those that a start is shifting now."""
         return (id for id in self.unfinished_ids() if not self._node.locks.other_holder(id))
 
     async def clear_intent(self, id: str) -> None:

@@ -68,12 +68,13 @@ class ExecSpec:
     """A command to run in an instance.
 
     Attributes:
-        width: Columns of the terminal, or 0. Likewise `height`.
+        width: Columns of the terminal, or 0. `height` is the number of rows, or 0.
         environment: The complete environment.
         directory: Working directory.
         user: UID inside the instance.
         group: GID inside the instance.
-        added_capabilities: Bit mask of those that root gets even if a container has dropped them. Never a client's.
+        added_capabilities: Bit mask of the capabilities that root gets even if the container has dropped them. This
+            value never comes from a client.
     """
 
     command: Sequence[str]
@@ -102,7 +103,7 @@ class CommandStream(Protocol):
     """The host's end of a command's pipe or terminal."""
 
     async def receive_some(self, max_bytes: int = ...) -> bytes:
-        """Read output. Returns b"" at its end, for which the command must be awaited concurrently."""
+        """Read the command's output. Returns b"" at the end, but only if `Command.wait` runs concurrently."""
 
     async def send_all(self, data: bytes) -> None:
         """Write input, or raise trio.BrokenResourceError if the command has closed it."""

@@ -23,7 +23,7 @@ from lxdnode.node.records.instances import Expanded
 Handle = TypeVar("Handle", bound=InstanceHandle, contravariant=True)
 """A driver's own handle class. A driver receives only the handles that it has created."""
 Supervise = Callable[[InstanceHandle], None]
-"""Hands an instance to the runner as soon as it has processes. The runner calls `post_stop` when they have exited."""
+"""Callback that hands an instance to the runner once it has processes. The runner calls `post_stop` after its exit."""
 
 
 @dataclass(frozen=True)
@@ -65,10 +65,13 @@ class LiveMigrationDriver(Protocol[Handle]):
     """The part of an instance driver that streams a running instance's disks and memory to another member."""
 
     async def describe(self, live: Handle) -> MachineDescription:
-        """On the source, describe the machine."""
+        """On the source member, describe the virtual machine, so that the target can start an identical one."""
 
     async def send(self, live: Handle, connect: Callable[[str], socket.socket]) -> None:
-        """On the source, send everything, and leave the guest paused. `connect` opens a channel, given its name."""
+        """On the source member, send the disks and the memory, and leave the guest paused.
+
+        `connect` opens a channel to the target, given the channel's name.
+        """
 
     async def accept(self, live: Handle, channel: str) -> trio.SocketStream:
         """On the target, return the other end for a channel that `send` has opened."""
@@ -214,7 +217,10 @@ class InstanceDriver(Protocol[Handle]):
         """Call `clean_devices` for all instances not named in `running`. Return those whose start was interrupted."""
 
     async def clean_confinement(self, id: str, name: str) -> None:
-        """Remove the cgroups and profiles of an instance that stopped while the daemon was down. Logs failures."""
+        """Remove the cgroups and security profiles of an instance that stopped while the daemon was down.
+
+        Failures are only logged.
+        """
 
     def remove_files(self, name: str) -> None:
         """Remove the files outside `InstancePaths` for a name that is no longer used. This call blocks."""

@@ -10,26 +10,26 @@ from lxdnode.drivers.instance_exit import Exit
 
 
 class Phase(Enum):
-    """Who handles the instance's exit, and whether it is expected."""
+    """The phase of a running instance, which decides who handles its exit and whether the exit is expected."""
 
     RUNNING = auto()
-    """The runner handles its exit."""
+    """The normal phase, in which the runner handles the instance's exit."""
     CLAIMED = auto()
-    """An operation, such as a forced stop or a live move, handles its exit."""
+    """An operation, such as a forced stop or a live move, handles the instance's exit instead of the runner."""
     STOPPING = auto()
-    """Claimed, and asked to shut down."""
+    """An operation has asked the instance to shut down, and handles its exit."""
     STOP_REQUESTED = auto()
-    """It was asked to shut down, but no operation waits for that. It is not restarted, unless it reboots."""
+    """The instance was asked to shut down, but no operation waits for that. Only a reboot restarts it."""
     DISMISSED = auto()
-    """A client has stopped it between its exit and its next start. It stays stopped even after a reboot."""
+    """A client has stopped the instance between its exit and its next start. Even a reboot leaves it stopped."""
     HELD = auto()
-    """It was started for a live move, and stays frozen and unrecorded until that commits."""
+    """The instance was started for a live move. It stays frozen and unrecorded until the move commits."""
     RECEIVING = auto()
-    """Held and claimed. It is receiving its state, or is being killed."""
+    """As `HELD`, but an operation handles the exit. The instance is receiving its state, or is being killed."""
 
 
 class Event(Enum):
-    """What changes a run state, apart from the exit."""
+    """An event that changes an instance's run state. The instance's exit is an `Exit` instead."""
 
     CLAIM = auto()
     RELEASE = auto()
@@ -66,8 +66,9 @@ class RunState:
     """The state of one run of an instance.
 
     Attributes:
-        is_paused: The daemon itself may have frozen it, for a copy or a move. To clients, it is still running.
-        exit: None until it has ended.
+        is_paused: The daemon itself may have frozen the instance, for a copy or a move. To clients, the instance is
+            still running.
+        exit: How the instance has ended, or None while it runs.
     """
 
     phase: Phase = Phase.RUNNING
@@ -83,7 +84,7 @@ class RunState:
 
     @property
     def is_claimed(self) -> bool:
-        """Whether an operation handles the exit."""
+        """Whether an operation, instead of the runner, handles the instance's exit."""
         return self.phase in (Phase.CLAIMED, Phase.STOPPING, Phase.RECEIVING)
 
     @property

@@ -1,4 +1,8 @@
-"""Hold this member's lease while it has protected instances or external addresses, and keep the fence informed."""
+"""Hold this member's failover lease while the member has protected instances or fixed addresses.
+
+The lease is a time-limited permission to run them. This module also keeps the fence informed, which kills the protected
+instances when the lease runs out. A handover is a request to fail over one instance, whatever the state of the lease.
+"""
 
 import math
 import uuid
@@ -37,7 +41,7 @@ _START_TIMEOUT, _EXTEND_TIMEOUT = 3.0, 2.0
 
 
 class NoLease(Unavailable):
-    """A protected instance cannot start, because its member has no lease, or is handing it over."""
+    """A protected instance cannot start, because its member has no lease or is handing the instance over."""
 
 
 class LeaseHolder:
@@ -48,8 +52,8 @@ class LeaseHolder:
 
     Attributes:
         fence: This member's fence.
-        on_fenced: Called while the lease is held, with the ID of each instance that was killed or refused a
-            start for lack of it.
+        on_fenced: Called while the lease is held, with the ID of each instance that was killed or refused a start for
+            lack of a lease.
         on_held: Called when the lease has become valid.
         error: Why the lease was not renewed or the watchdog is not used, or "".
     """
@@ -81,7 +85,7 @@ class LeaseHolder:
         self._wake.set()
 
     def want_for_addresses(self, is_wanted: bool) -> None:
-        """Have the lease acquired although no external address is held under it yet."""
+        """Set whether to acquire the lease for fixed addresses, even before this member holds any of them."""
         if is_wanted != self._wants_addresses:
             self._wants_addresses = is_wanted
             self._wake.set()
@@ -92,7 +96,7 @@ class LeaseHolder:
 
     @property
     def is_held(self) -> bool:
-        """Whether this daemon has acquired the lease, and it has not run out."""
+        """Whether this daemon has acquired the failover lease, and the lease has not run out."""
         return bool(self._token) and now() < self.fence.deadline
 
     @asynccontextmanager
@@ -139,7 +143,7 @@ class LeaseHolder:
             self._wake.set()
 
     def update_cgroup(self, instance: Expanded) -> None:
-        """Correct the registration of an adopted instance, whose cgroup is known only once it is reattached."""
+        """Tell the fence the cgroup of an adopted instance, which is known only once the instance is reattached."""
         if instance.id in self.fence.registered() - self.fence.fenced():
             self.fence.arm(instance.id, self._cgroup_of(instance))
 
@@ -149,7 +153,7 @@ class LeaseHolder:
         return handover is not None and handover.source == self._node.member
 
     async def kill(self, instance: Expanded, live: InstanceHandle | None) -> None:
-        """Fence one instance, and any start of it that is in progress. Raises DriverError or OSError."""
+        """Kill one protected instance, and any start of it that is in progress. Raises DriverError or OSError."""
         grace = _KILL_GRACE + await self._start_fence()
         self.fence.kill(instance.id, self._cgroup_of(instance))
         # Processes that wait for a failed disk cannot exit. As after a lease, they get the fence's time.

@@ -19,7 +19,8 @@ def renewed_until(view: View, member: int, token: str, started: float) -> float 
 
     Args:
         view: The database after a read barrier or a commit.
-        token: Of the last acquisition that the member has proposed. An earlier one could be replaced at any time.
+        token: The token of the last acquisition that the member has proposed. An earlier acquisition could be replaced
+            at any time.
         started: The member's clock before the barrier or the commit began.
     """
     lease = view.get(LEASES, str(member))
@@ -53,7 +54,10 @@ class ExpiryTimer:
         self._seen_at: dict[str, float] = {}
 
     def due(self, view: View, now: float) -> list[tuple[int, str]]:
-        """Return (member ID, token) for each such lease. `now` is from a monotonic clock, read after `view`."""
+        """Return (member ID, token) for each revoked lease that has certainly run out.
+
+        `now` is from a monotonic clock, and must be read after `view`.
+        """
         revoked = {int(member): lease for member, lease in view.all(LEASES) if lease.state == "revoked"}
         self._seen_at = {lease.token: self._seen_at.get(lease.token, now) for lease in revoked.values()}
         return [

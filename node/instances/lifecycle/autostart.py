@@ -115,10 +115,11 @@ class Autostart:
         return should_autostart(instance)
 
     def runs_or_will_run(self, id: str) -> bool:
-        """Return whether an instance of this member is running, or only waits for a start that nobody has to request.
+        """Return whether an instance of this member is running, or is going to start without a client's request.
 
-        Work that starts a running instance again afterwards must ask this instead of looking for its processes. An
-        instance has none before its autostart, between a crash and its restart, and while it is fenced.
+        An operation that stops an instance and restarts it afterwards must call this, instead of looking for the
+        instance's processes. An instance that should run has no processes before its autostart, between a crash and its
+        restart, and while it is fenced.
         """
         view = self._node.store.view()
         instance = self._reports.expand_with_pending(id)
@@ -148,7 +149,7 @@ class Autostart:
                     await self._report_down(id, f"while its daemon was down, {ended.describe()}", ended)
 
     async def delete_ended_one_offs(self) -> None:
-        """Delete the one-offs that have ended while the daemon was down, as they do when their host fails."""
+        """Delete the one-off containers (`compose run`) that ended while the daemon was down, as in a host failure."""
         for id, record in list(local_instances(self._node.log).items()):
             if stacks.is_one_off(record) and self._instances.runner.live(id) is None:
                 with log_recovery_errors(instance=record.qualified_name):

@@ -252,7 +252,7 @@ def _without_identity(
 
 
 def left_out(request: CreateRequest, wanted: db.InstanceSpec) -> list[str]:
-    """Return the settings of a request that a copy does not get, as `KEY` or `DEVICE.KEY`, without volatile keys.
+    """Return the requested settings that a copy does not get, as `KEY` or `DEVICE.KEY`. Volatile keys are omitted.
 
     A copy from another server cannot tell the values that its client has chosen from those of its source.
     """

@@ -28,7 +28,7 @@ _RECHECK_INTERVAL = 5.0
 
 
 class HeldAllocations:
-    """Releases the held allocations of this member's instances. Methods take instance IDs."""
+    """Returns quota to a project once an instance's lowered limits are in effect. Methods take instance IDs."""
 
     def __init__(self, node: Node, runner: Runner, root_volumes: RootVolumes) -> None:
         self._node = node
@@ -62,7 +62,7 @@ class HeldAllocations:
         return _RECHECK_INTERVAL if self._held(id) else None
 
     async def release(self, id: str) -> None:
-        """Release what an instance is known not to use any more. The reconcilers retry the rest.
+        """Return to the project the amounts that an instance no longer uses. The reconcilers retry the rest.
 
         A busy instance is skipped: it may be starting with the old limits, or its update may be rolled back.
         """

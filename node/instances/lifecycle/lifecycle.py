@@ -186,7 +186,7 @@ class Lifecycle:
         Args:
             check: Precondition on the current instance. Raises to reject the update.
             change: Computes the keyword arguments of `db.update` from the current instance.
-            needs_volumes: Reject a new disk whose volume is not here. Steps of moves and restores do without.
+            needs_volumes: Reject a new disk whose volume is not on this member. Moves and restores skip this check.
         """
 
         def write(tx: Tx) -> tuple[Expanded, Expanded]:
@@ -242,7 +242,7 @@ class Lifecycle:
 
         Args:
             reason: Why the instance is deleted, unless `requestor` has asked for that.
-            to_trash: Keep it in the trash, if its project has a retention period.
+            to_trash: Keep the instance in the trash, if its project has a retention period.
         """
         await self._node.wait_until_ready()
         if self.transfers.cancel_incoming(id):
@@ -448,7 +448,10 @@ class Lifecycle:
                 await self._start(id, stateful)
 
     async def record_temporary_stop(self, id: str) -> None:
-        """Treat an exit that is waiting for the caller's lock like `stop_temporarily`. The caller starts it again."""
+        """Record an instance as stopped but meant to run, if it has exited while the caller held its lock.
+
+        The result is the same as after `stop_temporarily`. The caller starts the instance again.
+        """
         if self._exited.pop(id, None) or self._reports.expand_with_pending(id).status.state != STOPPED:
             await self._reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")
 
@@ -557,10 +560,11 @@ class Lifecycle:
         """Ask an instance to shut down cleanly, and wait until it has stopped.
 
         Args:
-            restarting: It is meant to keep running. If it ignores the request, a later crash is still one.
+            restarting: The instance is meant to keep running. If it ignores the request, a later crash still counts as
+                a crash.
 
         Raises:
-            NodeError: It is still running after `timeout` seconds. A negative timeout means no limit.
+            NodeError: The instance is still running after `timeout` seconds. A negative timeout means no limit.
         """
         if not restarting:
             self.runner.transition(live, Event.REQUEST_STOP)
@@ -725,8 +729,8 @@ class Lifecycle:
         """Lock an instance as `locked` does, but fail instead of queueing if another operation holds the lock.
 
         Args:
-            volumes: IDs of custom volumes to lock with it, as by `VolumeSnapshots.locked`. They are waited for, while
-                the instance remains free.
+            volumes: IDs of custom volumes to lock together with the instance, as by `VolumeSnapshots.locked`. This
+                waits for their locks, and leaves the instance unlocked meanwhile.
             others: IDs of further instances to lock in the same way.
         """
         ids = [id, *others]

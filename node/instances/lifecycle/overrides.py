@@ -14,7 +14,9 @@ from lxdnode.node.store.tables import Tx, View
 
 @dataclass(frozen=True)
 class MoveOverrides:
-    """New settings of a moving instance: config is merged by key and devices by name. False if there are none.
+    """The settings that a client overrides while it moves an instance.
+
+    The configuration is merged by key, and the devices by name. The object is false if it overrides nothing.
 
     Attributes:
         profiles: Names of profiles in the target project, or None to keep the names.

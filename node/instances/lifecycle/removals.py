@@ -43,7 +43,10 @@ class Removals:
         self._delete_records = delete_records
 
     async def remove_instance(self, id: str) -> None:
-        """Remove a locked instance in the phase `pending` or `deleting`. A trash entry gets its volumes."""
+        """Remove a locked instance in the phase `pending` or `deleting`.
+
+        If the instance has a trash entry, its volumes are moved to the trash instead of being deleted.
+        """
         view = self._node.store.view()
         instance = view.get(INSTANCES, id)
         with deletions.retried(self._node.jobs, _FINISH, id, self._finish):

@@ -48,13 +48,14 @@ _DROPPED_KEYS = ("volatile.last_state.power", READY_KEY)
 
 @dataclass(frozen=True)
 class Request:
-    """What to restore.
+    """A request to restore an instance or a custom volume from the trash.
 
     Attributes:
         id: ID of the trash entry.
         name: The new name, or "" for the old one.
         may_edit: Returns whether the client may restore the attached volumes that are in a project's trash.
-        without_config: The instance's own keys that are left out, like its devices and profiles in the next two.
+        without_config: The instance's own keys that are not restored. `without_devices` and `without_profiles` name the
+            devices and the profiles that are not restored.
     """
 
     project: str
@@ -69,7 +70,7 @@ class Request:
 
 @dataclass
 class Result:
-    """What a restore does.
+    """The outcome of a restore from the trash.
 
     Attributes:
         name: The name of the restored object.
@@ -101,7 +102,10 @@ class Undelete:
         return results[-1]
 
     async def restore(self, request: Request, operation: str) -> Result:
-        """Restore an entry. The deleted volumes of an instance come first, and stay restored if the instance fails."""
+        """Restore an entry from the trash.
+
+        The deleted volumes of an instance are restored first. They stay restored even if the instance's restore fails.
+        """
         result = await self.check(request)
         view = self._node.store.view()
         restore_volume = self._storage.volumes.restore_from_trash

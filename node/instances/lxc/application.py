@@ -61,7 +61,7 @@ _MAX_ERROR_SIZE = 1000
 
 
 class ApplicationStart:
-    """The steps of one start. They raise DriverError.
+    """The steps of starting an application container once. Methods raise DriverError.
 
     Args:
         disk_map: The ID map by which the files in `rootfs` are shifted.
@@ -128,7 +128,7 @@ class ApplicationStart:
                 ) from None
 
     def place_mounts(self, attached: Mapping[str, AttachedDevice]) -> dict[str, AttachedDevice]:
-        """Return devices with mount points that are free of symlinks, and create those. This call blocks."""
+        """Create the devices' mount points, and return the devices with symlink-free paths. This call blocks."""
         mounts = [part for device in attached.values() for part in device.parts if isinstance(part, Mount)]
         with self._errors(), Root(self._rootfs, self._disk_map) as image:
             runtime_files.create_standard_mount_points(image)
@@ -151,7 +151,10 @@ class ApplicationStart:
                 )
 
     def prepare(self, configuration: Configuration) -> Configuration:
-        """Create the files for the start, and return a system container's configuration adapted. This call blocks."""
+        """Create the files for the start, and return the LXC configuration adapted to run an application.
+
+        `configuration` is the one that a system container would get. This call blocks.
+        """
         config = self._instance.config
         idmap = self._instance.idmap
         with self._errors():

@@ -187,7 +187,7 @@ def ignored_limits(config: Mapping[str, str], devices: Devices, layout: Layout) 
 
 
 def ignored_rates(devices: Devices, driver_of: Callable[[str], Driver]) -> dict[str, str]:
-    """Return the I/O limits of a container's disks that ZFS evades with its own threads, each with the cause."""
+    """Return the I/O limits of a container's disks that have no effect on ZFS, each with the cause."""
     ignored = {}
     for disk in _disks(devices).values():
         for key in ("limits.read", "limits.write", "limits.max"):

@@ -59,11 +59,11 @@ class Workload:
     """What an instance needs from a member.
 
     Attributes:
-        architecture: "" if any will do.
+        architecture: The CPU architecture, or "" if any will do.
         config: Expanded configuration.
         devices: Expanded devices.
         id: The instance's ID, or "" if it does not exist yet.
-        needs: Its `Status.needs`, if its running or saved state comes along.
+        needs: The host features that the instance needs (`Status.needs`), if its running or saved state moves with it.
     """
 
     project: str
@@ -87,7 +87,7 @@ class Workload:
 
 
 def with_target(config: Mapping[str, str], target: str) -> Config:
-    """Return a configuration that records the cluster group of `?target=@GROUP`, and none for a member's name."""
+    """Return a configuration with `volatile.cluster.group` set for `?target=@GROUP`, or removed for `?target=NAME`."""
     if target.startswith(GROUP_PREFIX):
         return {**config, CLUSTER_GROUP: target.removeprefix(GROUP_PREFIX)}
     return {key: value for key, value in config.items() if key != CLUSTER_GROUP or not target}
@@ -107,7 +107,10 @@ class NoMemberFits(NodeError):
 
 
 class Launches:
-    """The instances that this member has placed, until their records exist. Simultaneous launches spread by them."""
+    """The new instances for which this member has chosen a member, but which have no database record yet.
+
+    Placement counts them, so that simultaneous launches spread across the members.
+    """
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -411,7 +414,7 @@ def unscheduled(view: View, number: int, group: str = "") -> str:
 
 
 def unscheduled_for(view: View, number: int, workload: Workload) -> str:
-    """Like `unscheduled`, for the cluster group that an instance stays in."""
+    """Return why a member is not chosen automatically for an instance, given the instance's cluster group, or ""."""
     group = _cluster_group(view, workload)
     return unscheduled(view, number, group if group and _may_target(view, workload.project, group) else "")
 
@@ -455,7 +458,7 @@ def _least_loaded(
 
 
 def space_shortage(devices: Devices, spaces: Mapping[str, Space]) -> int:
-    """Rate how a member's pool, given by name in `spaces`, suits the root disk among some devices.
+    """Rate how short of space a member is for the root disk in `devices`. `spaces` has its pools by name.
 
     Returns:
         0 if the disk's `size` fits beside the pool's reserve or the space is unknown, 1 if only a smaller disk would,

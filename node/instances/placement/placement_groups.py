@@ -101,7 +101,7 @@ def best_members(group: PlacementGroup, others: Counter[int], candidates: Collec
 
 
 def refusal(group: PlacementGroup, others: Counter[int], member: int) -> str:
-    """Return why a strict group takes no new instance on a member, as the rest of a sentence about it, or ""."""
+    """Return why a strict group accepts no new instance on a member, or "". The text is the end of a sentence."""
     if group.is_strict and group.is_spread and others[member]:
         return f'already has an instance of the strict placement group "{group.name}"'
     if group.is_strict and not group.is_spread and others[member] < max(others.values(), default=0):

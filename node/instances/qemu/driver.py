@@ -87,7 +87,7 @@ class QemuDriver:
             await trio.sleep_forever()
 
     async def maintain(self, update: Callable[[str], object]) -> None:
-        """Do nothing, because no device of a virtual machine follows the host's."""
+        """Do nothing, because the devices of a virtual machine do not react to changes on the host."""
 
     async def validate(self, config: Mapping[str, str]) -> None:
         settings.raw_arguments(config)
@@ -337,7 +337,7 @@ class QemuDriver:
         return interrupted
 
     async def clean_confinement(self, id: str, name: str) -> None:
-        """Do nothing, because `clean_devices` includes it."""
+        """Do nothing, because `clean_devices` also removes a virtual machine's confinement."""
 
     def remove_files(self, name: str) -> None:
         self._apparmor.remove(name)

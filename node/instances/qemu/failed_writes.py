@@ -28,7 +28,7 @@ _AWAITS_GUEST = (Action.STOP, Action.RESTART)
 
 
 async def watch(node: Node, live: VmHandle) -> None:
-    """Keep `live.failed_write` up to date, and repeat that write, until QEMU exits."""
+    """Keep `live.failed_write` up to date, and retry the guest's failed write, until QEMU exits."""
     attempt = partial(_attempt, node, live)
     try:
         with suppress(DriverError), live.machine.monitor.events("BLOCK_IO_ERROR", "STOP") as events:

@@ -48,7 +48,10 @@ _START_DELAY = 5.0
 
 
 class AutoRestarts:
-    """The pending restarts of this member's instances. `delete_ephemeral` gets the ID of one that stays stopped."""
+    """The pending automatic restarts of this member's instances.
+
+    `delete_ephemeral` is called with the ID of an instance that stays stopped.
+    """
 
     def __init__(
         self,
@@ -67,7 +70,10 @@ class AutoRestarts:
         """When each restart is due."""
 
     def facts(self, live: InstanceHandle) -> ExitFacts:
-        """Return the facts of an exit, apart from the health of the pools. Until its kind is known, it is a crash."""
+        """Return what is known about an instance's exit, except for the health of its pools.
+
+        The exit counts as a crash until its kind is known.
+        """
         id = live.id
         status = self._node.store.view().get(STATUS, id) or Status()
         return ExitFacts(
@@ -81,7 +87,10 @@ class AutoRestarts:
         )
 
     def failure(self, id: str, reason: str, ended: Exit | None = None) -> Failure:
-        """Return the record of a new failure. Without `ended`, it is a failed start, which keeps the exit status."""
+        """Build the record of an instance's new failure.
+
+        Without `ended`, the failure is a failed start, and the record keeps the previous exit status.
+        """
         previous = self._reports.failure(id) or Failure()
         return Failure(
             reason=reason[:_MAX_REASON],
@@ -104,7 +113,7 @@ class AutoRestarts:
     async def due_start(self, id: str, reason: str, attempts: int = _START_ATTEMPTS) -> AsyncIterator[None]:
         """Wrap the start of a locked instance that should run, so that a failure is not forgotten.
 
-        The error is raised and recorded. If it may pass, the start is repeated in the background.
+        The error is raised and recorded. If the error may be temporary, the start is repeated in the background.
 
         Args:
             reason: Begins the record of the failure, such as "it did not start with its daemon".
@@ -136,7 +145,10 @@ class AutoRestarts:
                     await self._runner.start(id, stateful=self._reports.expand_with_pending(id).status.stateful)
 
     async def give_up(self, id: str, reason: str) -> None:
-        """Record that a locked and stopped instance must not start by itself. If it should run, that is a failure."""
+        """Record that a locked, stopped instance must not start by itself.
+
+        If the instance was meant to run, this is recorded as a failure.
+        """
         if self._is_stopped_here(id) and should_run(self._reports.expand_with_pending(id)):
             self.cancel(id)
             await self._reports.report(id, STOPPED, failure=self.failure(id, reason))
@@ -147,7 +159,7 @@ class AutoRestarts:
         return is_own and self._runner.live(id) is None
 
     def cancel(self, id: str) -> None:
-        """End an instance's wait, because a client has started or stopped it."""
+        """Cancel an instance's pending restart, because a client has started or stopped the instance."""
         self._waiting.pop(id, None)
 
     def is_restarting(self, id: str, exited: InstanceHandle | None) -> bool:
@@ -162,7 +174,7 @@ class AutoRestarts:
         return after_exit(self.facts(last))[0] is Next.RESTART
 
     def is_down(self, id: str) -> bool:
-        """Return whether an instance is stopped after a failure that is an outage, which a client's stop ends."""
+        """Return whether an instance is stopped after a failure that needs attention. A client's stop ends this."""
         failure = self._reports.failure(id)
         if failure is None or self._runner.live(id) or self._node.store.view().get(INSTANCES, id) is None:
             return False

@@ -1,4 +1,4 @@
-"""Decide what follows an exit that no operation has claimed. The functions are pure."""
+"""Decide what happens to an instance after an exit that no operation was waiting for. The functions are pure."""
 
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -13,20 +13,20 @@ _MAX_DELAY = 60.0
 
 
 class Next(Enum):
-    """What follows an exit."""
+    """What happens to an instance after it has exited."""
 
     REBOOT = auto()
-    """It starts again at once."""
+    """The instance starts again at once."""
     RESTART = auto()
-    """It starts again after `restart_delay`."""
+    """The instance starts again after `restart_delay`."""
     AWAIT_FAILOVER = auto()
-    """It should still run. Failover starts it, here or elsewhere."""
+    """The instance should still run. Failover starts it, on this member or on another."""
     AWAIT_MOVE = auto()
-    """It should still run. An evacuation or a handover starts it."""
+    """The instance should still run. An evacuation or a handover to another member starts it."""
     STAY_STOPPED = auto()
-    """It is meant to be stopped."""
+    """The instance is meant to be stopped."""
     STAY_DOWN = auto()
-    """It has crashed, and nothing starts it."""
+    """The instance has crashed, and nothing restarts it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,11 +35,12 @@ class ExitFacts:
 
     Attributes:
         autorestart: The value of `boot.autorestart`, or "".
-        restarts: Its automatic restarts since it has last run for `STABLE_TIME`.
-        is_protected: It has `cluster.failover=true`.
-        is_fenced: The fence has killed it, which looks like a crash.
-        pool_failure: Describes a failed pool that it needs, if this member's lease covers it. Otherwise "".
-        is_leaving: An evacuation or a handover has begun to stop it, perhaps in an earlier daemon process.
+        restarts: The number of automatic restarts since the instance has last run for `STABLE_TIME`.
+        is_protected: The instance has `cluster.failover=true`.
+        is_fenced: The fence has killed the instance, which looks like a crash.
+        pool_failure: Describes a failed pool that the instance needs, if this member's lease covers the instance.
+            Otherwise "".
+        is_leaving: An evacuation or a handover has begun to stop the instance, perhaps in an earlier daemon process.
     """
 
     exit: Exit

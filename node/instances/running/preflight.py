@@ -28,7 +28,9 @@ async def check_next_start(node: Node, runner: Runner, id: str) -> None:
 
 
 def check_restart(node: Node, runner: Runner, instance: Expanded) -> None:
-    """Check that an instance could start again, before it is stopped for work. A running instance outlives such faults.
+    """Check that an instance could start again, before an operation stops it.
+
+    A running instance can have faults that show only at its next start.
 
     Args:
         instance: The instance with the configuration with which it is going to start.
@@ -50,7 +52,9 @@ def check_restart(node: Node, runner: Runner, instance: Expanded) -> None:
 
 
 def check_new_disks(node: Node, id: str, old: Expanded | None = None) -> None:
-    """Raise NodeError if an instance lacks a volume that it attaches, and did not attach as `old`.
+    """Raise NodeError if a disk that was added to an instance refers to a volume that is not available.
+
+    `old` is the instance before the change. Without it, all disks are checked.
 
     Call this once the devices are committed. From then on, their volumes cannot be deleted.
     """

@@ -245,7 +245,10 @@ class Runner:
         return self.driver(type).checkpoints is not None and not self.checkpoints(type).obstacle()
 
     def require_checkpoints(self, type: str, message: str) -> None:
-        """Raise NodeError unless `can_checkpoint`. If the host is the cause, the error starts with `message`."""
+        """Raise NodeError unless this host can checkpoint instances of a type.
+
+        If the host is the cause, the error starts with `message`.
+        """
         if obstacle := self.checkpoints(type).obstacle():
             raise NodeError(f"{message} {obstacle}")
 
@@ -282,7 +285,10 @@ class Runner:
 
     @contextmanager
     def claimed(self, live: InstanceHandle) -> Iterator[None]:
-        """Leave an instance's exit to the caller, unless the instance outlives the block."""
+        """Let the caller, instead of the runner, handle an instance's exit during the block.
+
+        If the instance is still running after the block, the runner handles its exit again.
+        """
         self.transition(live, Event.CLAIM)
         try:
             yield
@@ -330,7 +336,7 @@ class Runner:
 
         Args:
             stateful: Restore the instance from its checkpoint.
-            held: Keep it frozen, and do not record the start, until `resume_after_move` is called.
+            held: Keep the instance frozen, and do not record the start, until `resume_after_move` is called.
             is_reboot: The guest has rebooted or crashed. It can do so indefinitely, so no `@startup` snapshot is
                 taken. The record of its failure is kept.
             incoming: See `StartSpec`.
@@ -365,7 +371,9 @@ class Runner:
             await self.end_one_offs()
 
     async def end_one_offs(self, also: Callable[[Instance], bool] = lambda _record: False) -> None:
-        """Kill the one-offs that may no longer run, and wait for their end. They are then deleted as ephemeral.
+        """Kill the one-off containers (`compose run`) that may no longer run, and wait until they have ended.
+
+        They are then deleted, because they are ephemeral.
 
         A one-off that hangs in the kernel is waited for only once, and causes no error. It runs no more code, and must
         not prevent the moves of other projects or the shutdown of the host.

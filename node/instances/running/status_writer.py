@@ -187,7 +187,8 @@ class StatusWriter:
             power: Value for `volatile.last_state.power`, which controls autostart. By default it follows `state`.
             stateful: The stopped instance has a checkpoint.
             host_names: The host interfaces of the started instance's NICs, by device name.
-            failure: Why it has ended by itself. By default, an earlier failure is deleted. UNSET keeps it.
+            failure: Why the instance has ended by itself. By default, an earlier failure is deleted. UNSET keeps that
+                failure.
             needs: The started instance's `Status.needs`.
         """
         now = time.time() if started else None

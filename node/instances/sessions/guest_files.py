@@ -51,7 +51,7 @@ class GuestFile:
             raise OSError(errno.EFBIG, "It is much larger than its reported size. Use lxc exec")
 
     async def entries(self, limit: int) -> tuple[list[ListedFile], int]:
-        """Like `Root.entries`, for the directory at this path."""
+        """List the directory at this path in the guest, in the same way as `Root.entries`."""
         directory = self._path.rstrip("/")
         found = []
         async with self._session() as client:
@@ -82,7 +82,10 @@ class GuestFile:
     async def write(
         self, pieces: AsyncIterator[bytes], attributes: Attributes, modified: Attributes, mode: str
     ) -> None:
-        """Write a file in the mode "overwrite" or "append". A new file gets `attributes`, any other `modified`."""
+        """Write a file in the mode "overwrite" or "append".
+
+        A new file gets `attributes`, and an existing file gets `modified`.
+        """
         async with self._session() as client:
             if old := await self._find(client, follow=True):
                 _require_regular(old)

@@ -171,7 +171,7 @@ class InstanceSink:
 
     @property
     def is_incremental(self) -> bool:
-        """Whether a pass can update the files of the previous one."""
+        """Whether each transfer pass can update the files of the previous pass, instead of starting empty."""
         return self._sink.compares_contents
 
     async def transfer(self, stage: Stage, snapshot: str) -> None:

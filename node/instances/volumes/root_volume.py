@@ -222,7 +222,7 @@ class RootVolumes:
             await self.check_fits(instance)  # The instance could write until now.
 
     async def resize_for_profile(self, id: str) -> None:
-        """Like `resize`, for a caller that does not hold the instance's lock.
+        """Apply the current size of an instance's root disk, for a caller that does not hold the instance's lock.
 
         A block device is shrunk by replacing it, which leaves its mount point empty for a moment. That must wait for a
         move or a backup, which would otherwise copy an empty volume. No device of a running instance is replaced.
@@ -256,9 +256,10 @@ class RootVolumes:
         await layout_of(instance.type).grow(self._storage, instance)
 
     async def set_quota(self, instance: Instance, size: str, project: str = "") -> None:
-        """Set the root volume's quota, or without a size, the one that it got from its pool's `volume.size`.
+        """Set the quota of an instance's root volume. Without `size`, use the size from the pool's `volume.size`.
 
-        The size is not enforced if the storage driver has no quota support. `project` is one that it moves to.
+        The size is not enforced if the storage driver has no quota support. `project` is the project to which the
+        instance is moving, if any.
         """
         if self._storage.driver(instance.pool).capabilities.quotas:
             await layout_of(instance.type).set_quota(self._storage, instance, size, project or instance.project)
@@ -298,7 +299,10 @@ class RootVolumes:
         await self._storage.driver(instance.pool).check_delete(volumes)
 
     async def remove_all(self, id: str, instance: Instance, reason: Reason) -> None:
-        """Delete an instance's local data, including all snapshots and backups. A trash entry gets the volumes."""
+        """Delete an instance's local data, including all snapshots and backups.
+
+        If the instance has a trash entry, its volumes are moved to the trash instead.
+        """
         remove_backups(self._node.directory, [backup for backup, _ in self._node.store.view().all(BACKUPS, id)])
         if entry := trash.keeping(self._node.store.view(), id):
             name = instance.qualified_name

@@ -88,7 +88,10 @@ class CopySource(InstanceSource):
     allow_inconsistent: bool = False
 
     def check_unchanged(self, view: View) -> None:
-        """Raise NodeError if the locked source has got other files since the request, which its `config` describes."""
+        """Raise NodeError if the source's base image or on-disk ID map has changed since the request.
+
+        The caller must hold the source's lock.
+        """
         _check_key(self.config, expand(view, self.id), _BASE_IMAGE)
         _check_key(self.config, expand(view, self.id), "volatile.last_state.idmap", default="[]")
 
@@ -104,7 +107,10 @@ class RemoteCopySource(InstanceSource):
     id: str = ""
 
     def check_unchanged(self, view: View) -> None:
-        """Like `CopySource.check_unchanged`. The ID map needs no check, because it arrives with the files."""
+        """Raise NodeError if the source's base image has changed since the request.
+
+        The ID map needs no check, because it arrives with the files.
+        """
         if view.get(INSTANCES, self.id):
             _check_key(self.config, expand(view, self.id), _BASE_IMAGE)
 

@@ -80,7 +80,7 @@ class RootfsLayout:
             await self.check_fits(storage, instance, root_volume(instance.record))
 
     async def grow(self, storage: Storage, instance: Expanded) -> None:
-        """Extend the content to the quota that was just set."""
+        """Enlarge the volume's content, such as a disk image, to match the quota that was just set."""
 
 
 class DiskLayout:
@@ -105,7 +105,7 @@ class DiskLayout:
         return str(vm_disks.volume_size(instance))
 
     def sized_for(self, storage: Storage, instance: Expanded, needed: int, *, is_image: bool) -> Expanded:
-        """Use the size of the source. An image is extended to the pool's default.
+        """Return a new instance with a root disk of its source's size. An image is extended to the pool's default.
 
         A smaller size in a profile does not stand in the way of a restore, unless the project has a disk limit.
 

@@ -124,7 +124,7 @@ class Registration:
         """Schedule a background update of an instance's MAAS device.
 
         Args:
-            *found: The current or previous versions of the instance, whose names and MAC addresses identify the
+            *instance: The current or previous versions of the instance, whose names and MAC addresses identify the
                 device.
         """
         if any(map(_maas_nics, instance)) and self._client() is not None:

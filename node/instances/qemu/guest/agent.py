@@ -78,7 +78,7 @@ class Agent:
         return trio.current_time() - self._seen_at < _MAX_SILENCE
 
     def mark_present(self) -> None:
-        """Record a sign of life."""
+        """Record that the agent has just shown that it is running."""
         self._seen_at = trio.current_time()
 
     def expect_replug(self) -> None:

@@ -201,7 +201,7 @@ class Guest:
                         await self.attach()
 
     async def confirm_templates(self) -> None:
-        """Offer the templates of a creation or copy at no further boot. This raises no errors."""
+        """Stop offering the guest the templates of its creation or copy at later boots. This raises no errors."""
         with suppress(OSError, DriverError):
             await trio.Path(self._state.volume, share.PENDING_TRIGGER).unlink()
 
@@ -235,7 +235,10 @@ class Guest:
                     await devlxd(live, await self.agent.tls.secure(plain, is_client=False))
 
     async def detach(self) -> None:
-        """Unplug a backend's vsock device, whose state QEMU cannot save. The guest must be running to release it."""
+        """Unplug the vsock device if a backend process serves it, because QEMU cannot save that device's state.
+
+        The guest must be running to release the device.
+        """
         async with self._plugging:
             if not self._state.has_backend:
                 return
@@ -250,7 +253,7 @@ class Guest:
             raise DriverError("The guest did not release its vsock device. Retry when it has booted and is not frozen")
 
     async def attach(self) -> None:
-        """Plug in a backend's vsock device if it is missing. This does not wait for the guest, which may be paused."""
+        """Plug the vsock device in again after `detach`. This does not wait for the guest, which may be paused."""
         async with self._plugging:
             self._is_detached = False
             if self._state.has_backend and not await self._is_plugged():

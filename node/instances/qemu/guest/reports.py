@@ -108,7 +108,7 @@ Metric = TypeVar("Metric", _Cpu, _Disk, _FileSystem, _Network)
 
 
 async def usage(agent: Agent, measured: Usage) -> Usage:
-    """Return the guest's view of its usage, with what it does not know taken from `measured`. Raises NodeError."""
+    """Return the resource usage that the guest reports, with any gaps filled from `measured`. Raises NodeError."""
     state = await _get(agent, "/1.0/state", _State)
     peers = {interface.hwaddr: interface.peer for interface in measured.interfaces}
     interfaces = sorted((state.network or {}).items(), key=lambda item: item[1].hwaddr not in peers)
