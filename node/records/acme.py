@@ -17,7 +17,7 @@ class DomainCertificate(Record, frozen=True):
 class Account(Record, frozen=True):
     """The PEM key of the cluster's account at the CA, and the failures since the last success or change of settings.
 
-    They are stored so that restarts and elections do not use up the CA's rate limits.
+    The failures are stored so that restarts and elections do not use up the CA's rate limits.
 
     Attributes:
         error: Why the latest order has failed, or "".

@@ -16,8 +16,8 @@ class Login(Record, frozen=True):
         expires_at: Unix time at which the link or the session expires.
         session_until: Unix time at which the session will expire.
         refresh_token: The encrypted token with which an OIDC user's session can be renewed until `session_until`.
-        renew_at: Unix time at which that is due.
-        idle_at: Unix time at which the session ends unless its person is active before, or 0 for never.
+        renew_at: Unix time at which the session is due for renewal.
+        idle_at: Unix time at which the session ends unless its user is active before then, or 0 for never.
         confirmed_until: Unix time until which the last code that was entered in the session counts as fresh.
         address: The client's address when it logged in without a link, or "".
     """
@@ -38,14 +38,14 @@ class Login(Record, frozen=True):
 
 LOGINS = Table("logins", Login)
 RENEWAL = "login-renewal"
-"""The author of a transaction that only extends a session. The history shows those only if that author is asked for."""
+"""The author of transactions that only extend a session. The history hides them unless this author is asked for."""
 
 
 class IdentityRecord(Record, frozen=True):
     """Database record of an OIDC user, an account or the groups of a certificate, stored at `(identities, METHOD, ID)`.
 
-    The ID is `identities.oidc_id`, a random one, or the fingerprint. A certificate needs no record, and has its name in
-    the trust store.
+    The ID is `identities.oidc_id` for an OIDC user, a random value for an account, and the fingerprint for a
+    certificate. A certificate needs no record, and has its name in the trust store.
 
     Attributes:
         groups: IDs of the groups that an administrator has put the identity in.
@@ -67,7 +67,7 @@ class IdentityRecord(Record, frozen=True):
 
 
 class Invitation(Record, frozen=True):
-    """An unused link with which a person sets the credentials of an account. The attributes are as in `Login`."""
+    """An unused link with which a person sets the credentials of an account. `Login` documents the attributes."""
 
     secret_hash: str
     expires_at: float
@@ -76,13 +76,13 @@ class Invitation(Record, frozen=True):
 
 
 class Credentials(Record, frozen=True):
-    """Database record of what an account logs in with, keyed by its ID. All of it is secret.
+    """Database record of an account's password and second factor, keyed by the account's ID. All fields are secret.
 
     Attributes:
         password_hash: In PHC format, or "" until an invitation is accepted.
         totp_key: The key of the second factor in base32, or "".
-        last_step: The time step of the last code that was used. No earlier or equal one is accepted.
-        sources: The networks and the hashed browsers from which it has last logged in, newest first.
+        last_step: The TOTP time step of the last code that was used. Only codes of a later step are accepted.
+        sources: The networks and the hashed browsers from which the account has last logged in, newest first.
         recovery_hashes: The hex SHA-256 of each unused recovery code.
         wrong_codes: How many wrong codes in a row came with the right password, or from one of the account's logins.
     """
@@ -97,7 +97,10 @@ class Credentials(Record, frozen=True):
 
 
 class GroupPermission(Record, frozen=True, order=True):
-    """An entitlement, by its name in the API, on the server or on the project or instance with the ID `entity`."""
+    """A group's permission: an entitlement, by its API name, on the server, a project or an instance.
+
+    `entity` is the ID of that project or instance.
+    """
 
     entity_type: str
     entity: str

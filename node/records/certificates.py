@@ -34,7 +34,8 @@ class Token(Record, frozen=True):
         addresses: host:port addresses at which the client tries to reach the cluster.
         fingerprint: Fingerprint of the certificate that the client must be shown there.
         expires_at: Unix time of the expiry, or 0 for never.
-        issuer: `Caller.author` of the client that requested the token, which is valid only while it is trusted.
+        issuer: `Caller.author` of the client that requested the token, and must still be trusted when the token is
+            used.
         issuer_login: `Caller.login` of that client.
         restricted: The client's certificate gets access only to `projects`.
         projects: The IDs of projects by the names that they had when the token was issued.

@@ -1,4 +1,6 @@
-"""The reasons for a deletion that a record in the phase `deleting` keeps, for whoever resumes the deletion.
+"""The reasons for deleting data that are stored in the database.
+
+A record in the phase `deleting` keeps its reason, so that an interrupted deletion can be resumed with it.
 
 `node/storage/deletions.py` has the other reasons, and the functions that take them.
 """
@@ -7,7 +9,7 @@ import msgspec
 
 
 class Requested(msgspec.Struct, frozen=True, tag=True):
-    """A user has asked for the deletion, or has made the instance ephemeral. `requestor` is "" if it is unknown."""
+    """Deletion reason: a user has asked for it, or has made the instance ephemeral. `requestor` is "" if unknown."""
 
     requestor: str = ""
 
@@ -16,7 +18,10 @@ class Requested(msgspec.Struct, frozen=True, tag=True):
 
 
 class Expired(msgspec.Struct, frozen=True, tag=True):
-    """A retention period has ended, or the trash is over its limit. `rule` names which, such as `trash.retention`."""
+    """Deletion reason: a retention period has ended, or the trash is over its limit.
+
+    `rule` names the rule that applied, such as `trash.retention`.
+    """
 
     rule: str
 
@@ -25,13 +30,14 @@ class Expired(msgspec.Struct, frozen=True, tag=True):
 
 
 class Scratch(msgspec.Struct, frozen=True, tag=True):
-    """The data is temporary or a cache, or the work that has created it is being undone."""
+    """Deletion reason: the data is temporary or a cache, or the work that has created it is being undone."""
 
 
 class Moved(msgspec.Struct, frozen=True, tag=True):
     """A custom volume has been copied to the volume with the ID `successor`, which has taken its place.
 
-    This is not a reason yet. The successor may be lost before the deletion, so `Retirement.retire` must confirm it.
+    This alone does not justify deleting the old volume. The successor may be lost before the deletion, so
+    `Retirement.retire` must first confirm that the successor still exists.
     """
 
     successor: str

@@ -1,4 +1,8 @@
-"""Database records of load balancers, and of the members that hold external addresses."""
+"""Database records of load balancers, and of the members that hold external addresses.
+
+An external address, which the manual calls a fixed address, is the listen address of a forward or load balancer on an
+overlay. One member at a time answers for the address on the LAN. That member is called its holder.
+"""
 
 from collections.abc import Iterator
 from ipaddress import ip_address
@@ -25,11 +29,11 @@ class LoadBalancer(Record, frozen=True):
 class Holding(Record, frozen=True):
     """Database record of the member that may answer for an external address, keyed by that address.
 
-    It outlives the forward or load balancer until the holder has withdrawn the address.
+    The record stays after the forward or load balancer is deleted, until the holder has withdrawn the address.
 
     Attributes:
         network: ID of the overlay.
-        member: ID of the holder, or 0. Only a member itself becomes the holder.
+        member: ID of the holder, or 0. A member can make only itself the holder.
         is_leased: The holder's fence withdraws the address, so it is free once that member's lease has expired.
         applied: The `Service.revision` that is in effect on the holder, or 0 until it answers.
         target: ID of the member to which the address is to move, or 0.
@@ -46,7 +50,7 @@ class Holding(Record, frozen=True):
     rerouted_at: float = 0.0
 
     def vacated(self) -> "Holding":
-        """Return the record without what concerns its holder or a move."""
+        """Return this record without a holder and without a pending move."""
         return Holding(network=self.network, rerouted_at=self.rerouted_at)
 
 
@@ -55,10 +59,10 @@ class Reach(Record, frozen=True):
 
     Attributes:
         interface: The host's interface in the address's subnet, or "".
-        problem: Why the member cannot announce the address, as a predicate of which it is the subject, or "".
+        problem: Why the member cannot announce the address, as a phrase to follow the member's name, or "".
         is_own: The address is configured on the host, so no member may announce it.
-        gateway: The state of the default gateway on that interface, or "" until it has been probed. One that
-            only `resolves` answers ARP or neighbour solicitations, but no ping.
+        gateway: The state of the default gateway on that interface, or "" until it has been probed. The state
+            `resolves` means that the gateway answers ARP or neighbour solicitations, but no ping.
         unreachable: IDs of the members that do not answer through the overlay, among those of the backends and the
             holder.
     """
@@ -99,7 +103,7 @@ class Service(NamedTuple):
 
     @property
     def target_addresses(self) -> set[str]:
-        """The addresses to which it leads, in canonical form."""
+        """The target addresses of the forward or load balancer, in canonical form."""
         record = self.record
         if isinstance(record, Forward):
             given = {record.for_driver.default_target, *(port.target_address for port in record.ports)} - {""}
@@ -109,7 +113,7 @@ class Service(NamedTuple):
         return {str(ip_address(address)) for address in given}
 
     def distribution(self) -> Distribution:
-        """Return all targets, whatever their health."""
+        """Return how the traffic is distributed over all targets, including the unhealthy ones."""
         record = self.record
         if isinstance(record, Forward):
             return Distribution(self.address, record.for_driver.default_target, [[port] for port in record.ports])

@@ -1,4 +1,10 @@
-"""Database records of leases, handovers and failovers, and of the other copies of volumes, such as replicas."""
+"""Database records of leases, handovers and failovers, and of the other copies of volumes, such as replicas.
+
+A lease is a member's time-limited permission to run protected instances. When the lease runs out, the member's fence
+kills those instances, so that another member can safely start them. A handover is a request to fail over one instance,
+whatever the lease. A takeover is a committed failover whose new member still has to provide the volumes. Diverged data
+is what a failover leaves on the old member.
+"""
 
 import re
 from collections.abc import Collection, Iterable
@@ -16,7 +22,7 @@ FAILING_OVER = "failover"
 OLD_REPLICA = "replica"
 """The `copy` of a handover that starts the target's replica although it is outdated."""
 MARKER = "-diverged-"
-"""What follows the original name of a volume that a failover has left behind, and precedes the time."""
+"""The text between the original name and the time, in the name of a volume that a failover has left behind."""
 _CLOCK_DRIFT = 1.02
 """Upper bound on the ratio between the speeds of two hosts' clocks."""
 
@@ -26,10 +32,10 @@ class Lease(Record, frozen=True):
 
     Attributes:
         token: Random value that identifies one acquisition.
-        state: Only the member makes it `active`. Once `revoked`, it cannot be renewed. It is `expired` when the last
-            renewal has certainly run out.
+        state: Only the member itself makes its lease `active`. A `revoked` lease cannot be renewed. A lease is
+            `expired` when the last renewal has certainly run out.
         duration: Seconds for which a renewal is valid.
-        grace: Seconds that the member may need to kill its instances after that.
+        grace: Seconds that the member may need to kill its instances after the lease has run out.
         instances: IDs of the instances that the member's fence kills. Only these can fail over.
         targets: For an expired lease, the ID of the member that is to take over each instance.
         expired_at: Unix time by which the fence had acted, or 0.
@@ -53,7 +59,10 @@ class Lease(Record, frozen=True):
 
     @property
     def longest_remainder(self) -> float:
-        """Seconds, on another member's clock, from the last possible renewal until the fence has certainly acted."""
+        """Seconds from the last possible renewal until the member has certainly killed its protected instances.
+
+        The time is as measured by another member's clock.
+        """
         return self.duration * _CLOCK_DRIFT + self.grace
 
 
@@ -69,7 +78,7 @@ class Handover(Record, frozen=True):
         accepts_loss: Go ahead even if the replica cannot be brought up to date.
         error: Why the handover was aborted, or "" while it is pending.
         copy: What an administrator has chosen to start for lack of a replica: `OLD_REPLICA`, the key of the target's
-            diverged data, or "". It then waits for the lease to expire.
+            diverged data, or "". With such a choice, the handover waits for the lease to expire.
         volumes: IDs of the instance's replicated volumes at the time of the request.
         full_pool: The name of the pool that the instance leaves by itself because it is full, or "".
     """
@@ -93,9 +102,10 @@ class PastFailover(Record, frozen=True):
         at: Unix time of the takeover.
         source: ID of the former member.
         lost_since: Unix time from which any writes on the former member are missing, or 0 if none are.
-        last_used_at: That of the instance's status at the takeover. While they are equal, it has not started since.
+        last_used_at: The instance's `Status.last_used_at` at the takeover. While the two are equal, the instance has
+            not started since.
         tried: IDs of the members that have taken the instance over since its last start.
-        copy: That of its handover.
+        copy: The `Handover.copy` of this failover, which names the data that an administrator chose to start.
         full_member: ID of the new member if one of the instance's pools had no room there at the time, or 0.
         failed_at: Unix time of the former member's last heartbeat if it had fallen silent unannounced, or 0.
     """
@@ -116,7 +126,7 @@ class VolumeRef(Record, frozen=True):
     """A volume on a host.
 
     Attributes:
-        id: ID of the instance, custom volume or snapshot that it holds.
+        id: ID of the instance, custom volume or snapshot whose data the volume holds.
         name: The storage driver's name for the volume.
     """
 
@@ -152,18 +162,19 @@ class Replica(Record, frozen=True):
 
     Attributes:
         copies: The last complete copies of the snapshots and then of the volume, or none during the first transfer.
-        taken_at: Unix time of the state that they hold.
-        state: Only a `current` replica is updated. A `superseded` one is kept until the current one is complete, and
-            a `cached` one only makes a move back to its member incremental. A `spare` one is no longer needed, and
-            becomes `retired` once the original has been confirmed. A `discarded` one is deleted without that, because
-            a user has deleted its volume. The last two may be partly deleted.
-        is_outdated: It may lack many writes, such as all since the latest failover. It makes the next transfer
+        taken_at: Unix time of the data in `copies`.
+        state: Only a `current` replica is updated. A `superseded` replica is kept until the current one is complete. A
+            `cached` replica only serves to make a move back to its member incremental. A `spare` replica is no longer
+            needed, and becomes `retired` once the original volume is confirmed to exist. A `discarded` replica is
+            deleted without that confirmation, because a user has deleted its volume. Retired and discarded replicas may
+            be partly deleted.
+        is_outdated: The replica may lack many writes, such as all since the latest failover. It makes the next transfer
             incremental, but protects nothing: it is started only if an administrator chooses it.
-        obstacle: What its member has found on its host that would prevent a takeover, or "". It completes a sentence
-            that begins with the member's name.
+        obstacle: What would prevent the replica's member from taking over, or "". The text completes a sentence that
+            begins with the member's name.
         successor: The new ID of a volume that has moved to another pool, project or member, or "".
         lost_volume: The last record of a custom volume that was dropped with its member. It describes the orphaned
-            volume that the replica becomes. So do `lost_snapshots`, by ID.
+            volume that the replica becomes. `lost_snapshots` has the records of its snapshots, by ID.
     """
 
     copies: tuple[Copy, ...] = ()
@@ -177,12 +188,12 @@ class Replica(Record, frozen=True):
 
     @property
     def serves_failover(self) -> bool:
-        """Whether it is on a present or former standby, and is kept for a failover."""
+        """Whether the replica is on a present or former standby, and is kept for a failover."""
         return self.state in ("current", "superseded")
 
     @property
     def is_being_deleted(self) -> bool:
-        """Whether its member may have begun to delete it."""
+        """Whether the replica's member may have begun to delete the replica."""
         return self.state in ("retired", "discarded")
 
     def copy_of(self, volume: VolumeRef) -> Copy | None:
@@ -198,8 +209,9 @@ class Replica(Record, frozen=True):
 class MoveCopy(Record, frozen=True):
     """Database record of a volume's files on one side of a move, keyed by volume ID and member ID.
 
-    The target has it until the move commits, and the source from then on until it deletes the files. Files that move as
-    a replica have only that record. It can outlive the volume's record.
+    Until the move commits, the record describes the files on the target. From then on, it describes the files on the
+    source, until the source deletes them. Files that move as a replica have only their `Replica` record. A `MoveCopy`
+    can outlive the volume's record.
 
     Attributes:
         taken_at: Unix time from which the files may lack writes, or 0 while the first pass is incomplete.
@@ -213,27 +225,30 @@ class MoveCopy(Record, frozen=True):
 class Divergence(Record, frozen=True):
     """Database record of the volumes that a failover left on a member, keyed by member ID and a random ID.
 
-    It is in `DIVERGENCES` until the member has returned and appended `suffix` to their names, and then in `DIVERGED`
-    until they are opened, started or deleted. It can outlive the instance's record.
+    The record is in `DIVERGENCES` until the member has returned and appended `suffix` to the volumes' names. It is then
+    in `DIVERGED` until the volumes are opened, started or deleted. The record can outlive the instance's record.
 
     Attributes:
-        container: ID of the instance. A volume that several instances attached is in the record of the oldest.
-        name: Its qualified name at the time.
-        suffix: It ends with the UTC time of the failover.
-        backups: Names of the instance's backups there, by ID. They have no other record any longer.
+        container: ID of the instance. A volume that several instances attached is in the record of the oldest of them.
+        name: The instance's qualified name at the time of the failover.
+        suffix: The text that is appended to the volumes' names. It ends with the UTC time of the failover.
+        backups: Names of the instance's backups on that member, by ID. They have no other record any longer.
         copies: Names of the replica's copies from which the instance was taken over, by volume ID. It is empty if a
             later failover has started an older copy.
         states: By volume ID, the keys that described the files on this member, as in `Copy.state`. It is empty if
             the files must not be fetched, because the member had not finished a takeover itself.
         project: ID of the instance's project.
         custom: The records of the custom volumes at the time, by ID.
-        since: Unix time from which the instance lacks the writes that they hold, or 0 if that is unknown.
-        until: Unix time after which nothing was written to them.
-        common: The copies from which both they and the instance descend, without those of snapshots, by volume ID.
-        transfer: Whether the new member got all of their data, by a final replication or by fetching the files.
-        is_replica: They are yet to be created from the member's replica, which a forced failover has passed over.
-        is_discarded: A user has asked for their deletion. This is final.
-        is_retired: The instance has all of their data, so they are deleted while its member confirms that.
+        since: Unix time from which the instance lacks the writes that these volumes hold, or 0 if that is unknown.
+        until: Unix time after which nothing was written to these volumes.
+        common: The copies from which both these volumes and the instance's present volumes descend, without those of
+            snapshots, by volume ID.
+        transfer: Whether the new member got all data of these volumes, by a final replication or by fetching the files.
+        is_replica: The volumes are yet to be created from the member's replica, which a forced failover has passed
+            over.
+        is_discarded: A user has asked for the deletion of the volumes. This is final.
+        is_retired: The instance has all data of these volumes, so they are deleted, provided that the instance's member
+            confirms that.
         group: The keys of the records that the same failover has left for all instances of a group, or none.
         group_name: The name under which users see the records of that group in this project as one entry, or "".
         stack: The instance's stack at the time, or "".
@@ -265,7 +280,7 @@ class Divergence(Record, frozen=True):
         return list(by_volume(self.volumes))
 
     def has(self, id: str) -> bool:
-        """Return whether it is that of the instance, or has the volume, with an ID."""
+        """Return whether `id` is the ID of this record's instance, or of one of its volumes."""
         return id == self.container or any(volume.id == id for volume in self.volumes)
 
 
@@ -278,8 +293,8 @@ class Takeover(Record, frozen=True):
         member: ID of the new member.
         source: ID of the old member.
         instances: IDs of the instances.
-        volumes: Their root volumes and custom volumes, each after its snapshots.
-        copy: That of the handover.
+        volumes: The instances' root volumes and custom volumes, each after its snapshots.
+        copy: The `Handover.copy` of this failover, which names the data that an administrator chose to start.
         divergences: The keys of the old member's records, if their volumes may have writes that the replicas lack.
     """
 
@@ -307,7 +322,7 @@ TAKEOVERS = Table("takeovers", Takeover)
 
 
 def takeover_of(view: View, id: str) -> str:
-    """Return the key of the unfinished takeover that has the instance or volume with an ID, or ""."""
+    """Return the key of the unfinished takeover that includes the instance or volume `id`, or ""."""
 
     def index() -> dict[str, str]:
         return {volume.id: key for key, takeover in view.all(TAKEOVERS) for volume in takeover.volumes}
@@ -316,7 +331,7 @@ def takeover_of(view: View, id: str) -> str:
 
 
 def remove_from_takeovers(tx: Tx, ids: Collection[str]) -> None:
-    """Take instances and volumes out of the takeovers that a failed member has not finished. It keeps the others."""
+    """Remove instances and volumes from the takeovers that a failed member has not finished. The rest of each stays."""
     for key in {takeover_of(tx.peek, id) for id in ids} - {""}:
         earlier = tx.get(TAKEOVERS, key)
         assert earlier is not None
@@ -335,7 +350,7 @@ def pending_handover(view: View, id: str) -> Handover | None:
 
 
 def handed_over_with(view: View, handover: Handover) -> list[str]:
-    """Return the IDs of the instances for which a handover is pending."""
+    """Return the IDs of the instances whose pending handovers belong to the same request as `handover`."""
     return [id for id, other in view.all(HANDOVERS) if other.token == handover.token and not other.error]
 
 
@@ -373,7 +388,10 @@ def discard_copies(tx: Tx, id: str, successor: str = "") -> None:
 
 
 def by_volume(volumes: Iterable[VolumeRef]) -> dict[str, list[VolumeRef]]:
-    """Split a list in which each volume follows its snapshots into one such list for each volume, by ID."""
+    """Group volumes with their snapshots, by volume ID.
+
+    In `volumes` and in each group, a volume comes after its snapshots.
+    """
     result = {}
     parts = []
     for volume in volumes:
@@ -385,7 +403,10 @@ def by_volume(volumes: Iterable[VolumeRef]) -> dict[str, list[VolumeRef]]:
 
 
 def has_diverged(view: View, member: int, id: str) -> bool:
-    """Return whether a member has data of an instance or volume that has failed over, and has yet to set it aside."""
+    """Return whether a member has old data of a failed-over instance or volume that it has not yet renamed.
+
+    The member renames that data when it returns, and the data is then listed as diverged data.
+    """
     return any(divergence.has(id) for _key, divergence in view.all(DIVERGENCES, str(member)))
 
 

@@ -59,7 +59,8 @@ class Remote(Record, frozen=True):
         protocol: `lxd`, `simplestreams`, `direct` or `oci`.
         certificate: The server's certificate in PEM format, or "" to use the system trust store.
         alias: The image's alias or fingerprint on that server.
-        restricted: A restricted client named the server, so it may not be an internal address, also in later updates.
+        restricted: A restricted client named the server, so the server may not have an internal address. This also
+            applies to later updates.
         type: The instance type, which selects among the images that have the alias.
         project: The project whose login to an OCI registry is used. It need not own the image.
     """

@@ -61,7 +61,8 @@ class Instance(Record, frozen=True):
         volume: Configuration of the root volume.
         created_at: Unix timestamp.
         type: The instance type, which selects the driver. It never changes.
-        is_temporary: It is the copy of a restore test, which its member deletes. So it never leaves that member.
+        is_temporary: The instance was created by a restore test. Its member deletes it afterwards, so it never leaves
+            that member.
         deletion: Why the instance is in the phase `deleting`.
     """
 
@@ -104,7 +105,7 @@ class Allocation(Record, frozen=True):
 
 
 class ScheduleCursor(Record, frozen=True):
-    """The active `snapshots.schedule` of an instance or volume, and the Unix time up to which it has been followed."""
+    """The active `snapshots.schedule` of an instance or volume, and the Unix time up to which it has been handled."""
 
     schedule: str = ""
     done_until: float = 0.0
@@ -124,7 +125,8 @@ class Status(Record, frozen=True):
         evacuated_from: ID of the member from which the instance was evacuated, or 0.
         stopped_for: ID of the member whose evacuation or restore is stopping the instance and must start it again,
             or 0. Any start, and a stop by a client, resets it.
-        last_stage: ID of the stage that a refresh, rebuild or restore has last made the instance's files, or "".
+        last_stage: ID of the staged files with which a refresh, rebuild or restore last replaced the instance's files,
+            or "".
         needs: The `VmFeatures` that a member needs to take over the running or saved state of a virtual machine.
         refreshed_from: The `volatile.uuid` of the source of the last `lxc copy --refresh`, or "".
         logs_left_on: Name of the member that the instance has last left by a move or a failover, which does not take
@@ -216,10 +218,12 @@ class PlacementGroup(Record, frozen=True):
 
 
 class Health(Record, frozen=True):
-    """Database record of the result of a running instance's health check, keyed by its ID. None exists while it starts.
+    """Database record of a running instance's health check result, keyed by instance ID.
+
+    No record exists while the instance is starting.
 
     Attributes:
-        message: Why it has become unhealthy.
+        message: Why the instance has become unhealthy.
         since: Unix time.
     """
 
@@ -231,15 +235,16 @@ class Health(Record, frozen=True):
 class Failure(Record, frozen=True):
     """Database record of why an instance has ended by itself or has not started, keyed by its ID.
 
-    It lasts until the instance is stopped, is started by anything but a restart or reboot, or has run for a minute.
+    The record lasts until the instance is stopped, is started by anything but a restart or reboot, or has run for a
+    minute.
 
     Attributes:
         reason: A clause such as "it has exited with status 3".
         is_crash: False for a clean exit, which is recorded only if a restart follows.
-        is_failed_start: It was meant to run, and has not started.
+        is_failed_start: The instance was meant to run, and has not started.
         at: Unix time.
         restarts: Automatic restarts in a row, including a pending one.
-        restarted_by: ID of the member that restarts or has restarted it, or 0 if it stays stopped.
+        restarted_by: ID of the member that restarts or has restarted the instance, or 0 if the instance stays stopped.
     """
 
     reason: str = ""
@@ -257,7 +262,7 @@ class UpdateState(Record, frozen=True):
     Attributes:
         cursor: The progress of `updates.schedule`.
         error: Why the last update has failed, or "".
-        kept: Digest of the image that the container had afterwards.
+        kept: Digest of the image that the container had after the last update.
         rejected: Digest of an image that was rolled back, and that the schedule does not try again.
     """
 
@@ -280,7 +285,8 @@ class InstanceAliases(Record, frozen=True):
     Attributes:
         active: The aliases that the instance owns. Only these are published.
         inactive: The aliases that belonged to another instance when this one was restored.
-        withheld: The aliases in the profiles of a copy, which are its original's.
+        withheld: The aliases that a copy has through its profiles, but does not get because they belong to its
+            original.
     """
 
     active: list[AliasName] = []
@@ -423,7 +429,7 @@ def inherited_settings(view: View, instance: Instance, devices: Devices) -> Devi
 
 
 def devices_of(view: View, instance: Instance) -> Devices:
-    """Return an instance's devices with those of its profiles. `expand` would be too slow for all instances."""
+    """Return an instance's devices, including those of its profiles. This is much faster than `expand`."""
     devices: Devices = {}
     for profile in filter(None, (view.get(PROFILES, id) for id in instance.profiles)):
         devices |= profile.devices
@@ -459,7 +465,7 @@ def profile_users(view: View, profile_id: str) -> Iterator[str]:
 
 
 def owners(keys: Iterable[Key]) -> set[str]:
-    """Return the IDs of the instances whose own records are among some keys."""
+    """Return the IDs of the instances that have one of their own records among the database keys `keys`."""
     return {group or name for table, group, name in keys if table in OWN_TABLES}
 
 
@@ -481,7 +487,7 @@ class InstanceIndex(Generic[K, V]):
         """A state and its index. They are one attribute, so that threads see them together."""
 
     def get(self, view: View, key: K) -> Mapping[V, int]:
-        """Return the sum of the amounts of each value that has a key, without the sums of zero."""
+        """Return the total amount of each value that is indexed under `key`. Totals of zero are left out."""
         state, index = self._latest
         committed = view.at(view.state)
         index = self._updated(index, view.at(state), committed, view.state.changed_keys(state, OWN_TABLES))

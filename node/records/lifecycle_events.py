@@ -58,13 +58,16 @@ def url(*parts: str, project: str = DEFAULT_PROJECT) -> str:
 
 
 def attribute_to(author: str, client: dict[str, str]) -> None:
-    """Make `client` the requestor of the events that the current task commits, and that its children do as `author`."""
+    """Make `client` the requestor of the events that the current task commits.
+
+    The same applies to child tasks, but only for the transactions that they commit as `author`.
+    """
     _attribution.set((author, client, weakref.ref(trio.lowlevel.current_task())))
 
 
 @contextmanager
 def attributed_to(author: str, client: dict[str, str]) -> Iterator[None]:
-    """Do as `attribute_to` during a block."""
+    """Make `client` the requestor of events during the block, in the same way as `attribute_to`."""
     before = _attribution.set((author, client, weakref.ref(trio.lowlevel.current_task())))
     try:
         yield
@@ -81,8 +84,9 @@ def continue_request() -> None:
 def requestor_of(author: str) -> dict[str, str]:
     """Return the `requestor` for the events of a transaction by `author`, or {} if the daemon acts by itself.
 
-    A task that outlives a request, such as the supervisor of an instance, inherits its attribution. It does not match,
-    because that task commits as the member.
+    A task that outlives a request, such as the supervisor of an instance, inherits the request's attribution. Its
+    events are still not attributed to the client, because that task commits as the member and not as the request's
+    author.
     """
     if (attribution := _attribution.get(None)) is None:
         return {}

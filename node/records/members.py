@@ -21,9 +21,9 @@ class Member(Record, frozen=True):
 
     Attributes:
         address: host:port, or "" if the member does not listen on the network.
-        address_changes: How often the address has changed. A change ends the other members' overrides of it.
+        address_changes: How often the address has changed. A change ends the other members' overrides of the address.
         certificate: The member's own PEM certificate, which it presents as a client.
-        next_fingerprint: Fingerprint of the certificate that it is switching to, or "".
+        next_fingerprint: Fingerprint of the certificate that the member is switching to, or "".
         incarnation: Incremented at each daemon start.
         level: The highest schema version that its daemon supported when it last started.
         remover: ID of the member that is removing this one, or 0 if there is none.
@@ -82,7 +82,8 @@ class VmFeatures(Record, frozen=True):
     """Database record of what a member can offer to virtual machines, stored at `(vm-features, "", NUMBER)`.
 
     Attributes:
-        names: As described in drivers/qemu/features.py. A member that has never been able to run any has no record.
+        names: The feature names, as described in drivers/qemu/features.py. A member that has never been able to run
+            virtual machines has no record.
     """
 
     names: tuple[str, ...] = ()

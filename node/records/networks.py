@@ -21,8 +21,11 @@ OVERLAY = "overlay"
 OTHER_PORTS = "default"
 """The key of a forward's default target, which gets the traffic that matches no port."""
 MISSING = " (missing)"
-"""The end of a `target_instance` whose instance is gone. So a client that writes back what it has read keeps the
-binding, and only a client that writes the plain name binds the target to a new instance with that name."""
+"""The suffix of a `target_instance` whose instance is gone.
+
+With the suffix, a client that writes back what it has read keeps the binding. Only a client that writes the plain name
+binds the target to a new instance with that name.
+"""
 _INHERITED_KEYS = ("parent", "mtu", "vlan", "maas.subnet.ipv4", "maas.subnet.ipv6")
 _PRIVATE_DOMAINS = (".local", ".test")
 """Top-level domains that are reserved, and so have no public names."""
@@ -74,10 +77,10 @@ class Port(Record, frozen=True):
 
     Attributes:
         network: ID of the overlay.
-        instance: ID of the instance, whose `name`, `project` and `member` follow.
+        instance: ID of the instance. `name`, `project` and `member` are copied from that instance.
         hwaddr: The MAC address in lower case. It is unique on the overlay.
-        ipv4: The address in canonical form, or "" if the NIC has none. Likewise `ipv6`.
-        static: Those of the two addresses that the NIC's configuration sets.
+        ipv4: The IPv4 address in canonical form, or "" if the NIC has none. `ipv6` is the IPv6 address.
+        static: The addresses, out of `ipv4` and `ipv6`, that the NIC's configuration sets.
         acls: The NIC's `security.acls` and `security.acls.*` keys.
         aliases: Those of the NIC's `dns.aliases` that its instance owns, in lower case.
     """
@@ -105,7 +108,7 @@ class PortIndex(Record, frozen=True):
     """Database record of an instance's ports, keyed by instance ID.
 
     Attributes:
-        networks: The IDs of their overlays, by device.
+        networks: The IDs of the ports' overlays, by device.
         released: The dynamic addresses that the instance gave up last, newest first, each as `NETWORK DEVICE ADDRESS`.
             If that change is rolled back or reverted, the guest can go on using them.
     """
@@ -126,13 +129,16 @@ class AliasOwners(Record, frozen=True):
 
 
 class PortCursor(Record, frozen=True):
-    """Database record of the address that was chosen last, grouped by network ID and keyed like `ipv4.address`."""
+    """Database record of the address that an overlay has assigned last.
+
+    The records are grouped by network ID, and keyed by a configuration key such as `ipv4.address`.
+    """
 
     address: str = ""
 
 
 class PortBacklog(Record, frozen=True):
-    """Database record that exists while the ports of the instances from the ID `next_instance` on may be outdated."""
+    """Database record that exists while ports remain to be updated, from the instance ID `next_instance` onwards."""
 
     next_instance: str = ""
 
@@ -196,9 +202,9 @@ class OverlayEndpoint(Record, frozen=True):
     """Database record of a member's end of the overlays' tunnels, keyed by member ID. Only that member writes it.
 
     Attributes:
-        address: The IP address of its cluster address, whose interface has the MTU `mtu`.
-        addresses: All IP addresses of its host.
-        public_key: Its WireGuard key in base64, or "" for a witness, which has no tunnels.
+        address: The IP address in the member's cluster address, whose interface has the MTU `mtu`.
+        addresses: All IP addresses of the member's host.
+        public_key: The member's WireGuard key in base64, or "" for a witness, which has no tunnels.
         secret: The key from which the tags of its frames are derived. It is hidden from clients.
     """
 
@@ -272,7 +278,7 @@ def find_nic_network_id(view: View, nic: Mapping[str, str], project: str) -> str
 
 
 def find_nic_network(view: View, nic: Mapping[str, str], project: str) -> Network | None:
-    """Return the network of `find_nic_network_id`, or None."""
+    """Return the managed network that a NIC in a project names, with `network` or as its parent bridge, or None."""
     id = find_nic_network_id(view, nic, project)
     return view.get(NETWORKS, id) if id else None
 
@@ -285,15 +291,16 @@ def has_own_subnet(bridge: Network) -> bool:
 def alias_error(network: Network | None, project: str, nic: Mapping[str, str]) -> str:
     """Return why a NIC of a project cannot have its aliases on its managed network, or "" if it can.
 
-    All instances on a network get the same answers, so on the networks that projects share, each has its own domain.
-    Rejected: adding that domain silently, because applications would not find the names that they expect.
+    All instances on a network get the same DNS answers. On a network that projects share, each project therefore has
+    its own domain. Rejected: adding that domain silently, because applications would not find the names that they
+    expect.
     """
     reason = _alias_obstacle(network, project, nic) if nic.get(dns_aliases.KEY) else ""
     return reason and f'Cannot use "{dns_aliases.KEY}" {reason}'
 
 
 def dns_obstacle(network: Network | None, nic: Mapping[str, str]) -> str:
-    """Return why the daemon gives a NIC no DNS names on its network, as the end of `alias_error`, or ""."""
+    """Return why the daemon gives a NIC no DNS names on its network, or "". `alias_error` ends with this text."""
     if network is None and nic.get("network"):
         return f'unless the NIC is on a managed bridge or an overlay. Create the network "{nic["network"]}" first'
     if network is None or network.type not in ("bridge", OVERLAY):

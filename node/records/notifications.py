@@ -9,9 +9,9 @@ SEVERITIES: tuple[Severity, ...] = ("low", "moderate", "high")
 RESOLVED = "resolved"
 OUTDATED = "outdated"
 MEMBER_OFFLINE = "Offline cluster member"
-"""The type of the problem whose message is the story of an incident."""
+"""The problem type for an offline member. The message of such a problem describes the whole incident."""
 NO_QUORUM = "Cluster has no quorum"
-"""The type of the problem that the members report without a leader."""
+"""The problem type that the members report while the cluster has no leader."""
 NO_QUORUM_REMEDY = (
     'Run "lxd-node status" on the missing members: they may have a quorum of their own. Bring them or their network '
     'back. If their addresses have changed, run "lxd-node cluster set-addresses" on each member. '
@@ -39,11 +39,11 @@ class Problem(Record, frozen=True):
     """Database record of a finding of the diagnostic checks, keyed by `ledger.key_of`. Times are Unix times.
 
     Attributes:
-        member: The ID of the member that has found it, or 0 if it is cluster-wide.
-        ended_at: When it was found to be gone, or 0.
-        recurrences: How often it has returned soon after its end.
+        member: The ID of the member that has found the problem, or 0 if the problem is cluster-wide.
+        ended_at: When the problem was found to be gone, or 0.
+        recurrences: How often the problem has returned soon after its end.
         sent: What each channel was last told, by ID: the severity, `RESOLVED`, or `OUTDATED` after progress.
-        cause: As in a `Finding`, like `progress` and `is_provisional`.
+        cause: Copied from the `Finding`, which documents it. So are `progress` and `is_provisional`.
     """
 
     type: str = ""

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from lxdnode.node.store.tables import Record, Table, Tx, View
 
 Kind = Literal["instance", "volume", "image", "configuration"]
-"""What a backup is of. `configuration` is the cluster's database."""
+"""The kind of object that a backup contains. `configuration` is the cluster's database."""
 Purpose = Literal["backup", "read", "prune"]
 SCHEDULE = "backups.schedule"
 
@@ -40,7 +40,7 @@ class Target(Record, frozen=True):
 
 
 class Outcome(Record, frozen=True):
-    """The result of recurring work.
+    """The result of recurring work on off-site backups, such as a restore test.
 
     Attributes:
         error: Why the last attempt has failed, or "" if it succeeded.
@@ -57,7 +57,8 @@ class TargetState(Record, frozen=True):
     """Database record of a target's maintenance, keyed by target ID.
 
     Attributes:
-        damage: The errors that the last complete verification has found, or "". No backup expires meanwhile.
+        damage: The errors that the last complete verification has found, or "". No backup expires while there are
+            errors.
         sequence: The last sequence number that a backup to this target was given.
     """
 
@@ -75,8 +76,8 @@ class Series(Record, frozen=True):
         subject: ID of the object, which may have been deleted.
         project_id: Decides which clients see the backups, because a project's name can be reused. It is "" for the
             configuration and for another cluster's backups, which only administrators see.
-        project: The project's name at the last backup. Likewise the `pool` of a volume.
-        name: The object's name at the last backup, or the one with which an instance has left the project.
+        project: The project's name at the last backup. For a volume, `pool` is the pool's name at that time.
+        name: The object's name at the last backup, or the name that an instance had when it left the project.
         is_foreign: Another cluster has written the backups, so they never expire.
     """
 
@@ -139,14 +140,16 @@ class Backup(Record, frozen=True):
     The backup of a group is stored once, and is listed in the series of each instance: see `listings`.
 
     Attributes:
-        sequence: Higher than that of each backup that the repository or the cluster had before.
+        sequence: A number that orders the backups. It is higher than that of every earlier backup in the repository or
+            the cluster.
         created_at: When the data was captured, by the clock of its member, which may have been wrong.
         location: Name of the member that had the object.
         size: Bytes in all files, without the holes of sparse ones.
         added: Bytes that the repository did not have yet, before compression.
         is_missing: The backup has disappeared from the repository.
-        group: All its instances, if it has several.
-        stack: The stack that the listing instance was in, or "". The backup has all instances of that stack.
+        group: All instances in the backup, if there are several.
+        stack: The stack of the instance under which the backup is listed, or "". The backup has all instances of that
+            stack.
     """
 
     id: str = ""
@@ -163,12 +166,15 @@ class Backup(Record, frozen=True):
 
     @property
     def order(self) -> tuple[int, float]:
-        """The sort key that puts older backups first. The clock decides only between equal numbers."""
+        """The sort key that puts older backups first. The time decides only between equal sequence numbers."""
         return self.sequence, self.created_at
 
 
 def listings(series: Series, backup: Backup) -> list[tuple[Series, Backup]]:
-    """Return a stored backup as each of its objects lists it. All instances but the first get the ID `ID-NUMBER`."""
+    """Return the entries under which a stored backup is listed, one for each of its objects.
+
+    In the backup of a group, all instances but the first list the backup under the ID `ID-NUMBER`.
+    """
     return [
         (
             replace(series, subject=instance.id, name=instance.name),
@@ -184,12 +190,12 @@ def listings(series: Series, backup: Backup) -> list[tuple[Series, Backup]]:
 
 
 def stored_id(id: str) -> str:
-    """Return the ID under which the repository has a listed backup."""
+    """Return a backup's ID in the repository, given one of the IDs under which it is listed."""
     return id.partition("-")[0]
 
 
 def position_in_group(id: str) -> int:
-    """Return the index in `Backup.group` of the instance that lists a backup with an ID."""
+    """Return the index in `Backup.group` of the instance that lists a backup under the ID `id`."""
     return int(id.partition("-")[2] or 0)
 
 
@@ -197,7 +203,7 @@ class Job(Record, frozen=True):
     """Database record of work that uses a repository, keyed by target ID and job ID. A backup has its job's ID.
 
     Attributes:
-        incarnation: That of the daemon which does the work.
+        incarnation: The incarnation of the daemon that does the work.
         series: The key of the series to which a backup adds.
         operation: URL of the operation.
         is_waiting: Pruning waits for other jobs, and only keeps new backups from starting.
@@ -242,7 +248,7 @@ def is_paused(view: View) -> bool:
 
 
 def pass_on_waits(tx: Tx, id: str, successor: str) -> None:
-    """Let a volume that a move gives the new ID `successor` go on waiting for its first backup."""
+    """Transfer a moved volume's wait for its first backup to the volume's new ID `successor`."""
     for key, wait in list(tx.all(WAITS, id)):
         tx.delete(WAITS, key, id)
         if not wait.last:
@@ -252,7 +258,8 @@ def pass_on_waits(tx: Tx, id: str, successor: str) -> None:
 def keep_last_name(tx: Tx, project_id: str, instance_id: str, name: str) -> None:
     """Keep the backups of an instance under its name, when it is deleted or moves to another project.
 
-    They would otherwise return to the name from before a rename, and be restored into whichever instance has that now.
+    After a rename, the backups would otherwise be listed under the old name again, and be restored into whichever
+    instance has that name now.
     """
     for target in tx.peek.raw_records(TARGETS.name, ""):
         key = Series(target=target, project_id=project_id, subject=instance_id).key

@@ -21,7 +21,7 @@ from lxdnode.node.store.tables import Tx, View
 
 
 class Role(StrEnum):
-    """What the member that commits a transaction is to an object."""
+    """The relation between an object and the member that commits a transaction on it."""
 
     OWNER = auto()
     """The object stays on this member, or is created or deleted there."""

@@ -24,7 +24,9 @@ class Project(Record, frozen=True):
 
 
 class HeldAllocation(Record, frozen=True):
-    """What an instance may still use because lower limits are saved but not known to be in effect, by instance ID.
+    """Database record of an instance's old limits, which still count towards its project, keyed by instance ID.
+
+    The record exists while lower limits are saved, but are not known to be in effect.
 
     Attributes:
         amounts: The previous amount by project key, such as bytes for `limits.memory`.

@@ -1,4 +1,4 @@
-"""Answer the store's questions about the records, which the store cannot import."""
+"""Provide the store with what it needs to know about the records, because the store cannot import them."""
 
 from collections.abc import Callable
 

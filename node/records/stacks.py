@@ -18,7 +18,7 @@ def name_of(instance: Instance) -> str:
 
 
 def is_one_off(instance: Instance) -> bool:
-    """Return whether an instance only runs beside a stack for a while, as `instances/one_offs.py` describes."""
+    """Return whether an instance is a one-off, as `compose run` creates it (see `instances/one_offs.py`)."""
     return instance.ephemeral and bool(instance.config.get(STACK))
 
 
@@ -41,7 +41,7 @@ def instance_ids(view: View, project: str, name: str) -> list[str]:
 
 
 def instances(view: View, project: str, name: str) -> dict[str, Instance]:
-    """Return the records of the instances of `instance_ids`, by ID."""
+    """Return the records of a stack's instances by ID, including those that are being created or deleted."""
     return {id: record for id in instance_ids(view, project, name) if (record := view.get(INSTANCES, id))}
 
 

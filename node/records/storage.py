@@ -121,7 +121,7 @@ VOLUMES = Table("volumes", Volume)
 VOLUME_SNAPSHOTS = Table("volume-snapshots", VolumeSnapshot)
 VOLUME_BACKUPS = Table("volume-backups", VolumeBackup)
 VOLUME_CURSORS = Table("volume-cursors", ScheduleCursor)
-"""Keyed by the ID of a custom volume that has a `snapshots.schedule`."""
+"""The progress of each custom volume's `snapshots.schedule`, keyed by volume ID."""
 RECOVER = "source.recover"
 NOUN = ResourceType(
     POOLS,

@@ -20,7 +20,7 @@ class TrashedObject(Record, frozen=True):
         stored_as: Name of the volume on the host. `lxd-node adopt` accepts it, should the record be lost.
         size: Bytes that the object allocated from `limits.disk`, or 0 if it had no size.
         record_size: Bytes that its records count towards `limits.database`.
-        in_transit: The object has a record too, because it is being deleted or restored.
+        in_transit: The instance or volume also has its ordinary record, because it is being deleted or restored.
         deletion: Why the data is to be deleted, once the entry has been discarded. This is final.
     """
 
@@ -44,7 +44,9 @@ class TrashedObject(Record, frozen=True):
 
 
 class Contents(Record, frozen=True):
-    """The last records of a deleted object, with the key of its `TrashedObject`. They are large, and written once.
+    """The last records of an object in the trash, under the same key as its `TrashedObject`.
+
+    These records are large, and are written only once.
 
     Attributes:
         profiles: The names of the instance's profiles, in the order of their IDs in its record.
