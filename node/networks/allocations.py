@@ -39,7 +39,10 @@ class NetworkAllocation(msgspec.Struct):
 
 
 async def overlay_leases(view: View, name: str, project: str) -> list[dict[str, str]]:
-    """Return the addresses of a project's ports on an overlay as leases, after the gateway's if it is the owner."""
+    """Return a project's addresses on an overlay in the form of DHCP leases.
+
+    If the project owns the overlay, the gateway's addresses come first.
+    """
     id, network = view.get_by_name(NETWORKS, name, network_project(view, project))
     gateways = [
         {

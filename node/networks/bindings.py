@@ -114,11 +114,11 @@ def _update_references(tx: Tx, record: Forward, old: set[str], new: set[str]) ->
 
 
 def follow(tx: Tx, id: str) -> None:
-    """Update the forwards that are bound to the instance with an ID, whose ports are current. This never fails.
+    """Update the forwards that are bound to the instance `id`. Its ports must be up to date. This never fails.
 
     A new instance takes the place of a missing instance of the same project if it has the same `volatile.uuid`. That is
-    the case when the missing instance has been restored, and never for a copy or for a mere namesake.
-    `attachments.may_bring_uuid` decides who else can create such an instance.
+    the case when the missing instance has been restored, and never for a copy or for an instance that merely has the
+    same name. `attachments.may_bring_uuid` decides who else can create such an instance.
     """
     instance = tx.get(INSTANCES, id)
     if instance and not instance.is_temporary and tx.peek.get(INSTANCES, id) is None:
@@ -141,7 +141,7 @@ def follow(tx: Tx, id: str) -> None:
 
 
 def awaiting_projects(view: View, project: str, uuid: str) -> set[str]:
-    """Return the projects of the networks whose forwards `follow` would bind to a new instance with a UUID."""
+    """Return the projects whose networks have a forward that `follow` would bind to a new instance with this UUID."""
     forwards = bound_forwards(view, _identity(Binding(project=project, uuid=uuid)))
     return {overlay.project for network, _record in forwards if (overlay := view.get(NETWORKS, network))}
 

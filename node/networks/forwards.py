@@ -67,7 +67,7 @@ def reserve(tx: Tx, network: str, text: str, member: int) -> str:
 
     Raises:
         Invalid: The address cannot be used.
-        AlreadyExists: It has a forward or load balancer.
+        AlreadyExists: The address already has a forward or load balancer.
         Forbidden: The network's project may not use it.
     """
     try:

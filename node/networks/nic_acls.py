@@ -19,7 +19,7 @@ _LINK_LOCAL = IPv6Network("fe80::/64")
 
 
 def check_changed(tx: Tx, project: str, devices: Devices, old: Devices) -> None:
-    """Like `check`, for the NICs that a transaction adds or changes."""
+    """Raise Invalid if a NIC that a transaction adds or changes has a missing or unenforceable ACL."""
     relevant = (acl.KEY, "network", "nictype", "parent", "vlan", "vlan.tagged", *IP_FILTERS.values())
     changed = {
         name: nic

@@ -1,4 +1,4 @@
-"""Check the DNS aliases of NICs, and publish those on managed bridges. Overlays have them in their ports."""
+"""Check the DNS aliases of NICs, and publish the aliases on managed bridges. On overlays, the ports carry them."""
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -58,7 +58,10 @@ def check(view: View, project: str, devices: Devices, old: Devices | None = None
 
 
 def permitted(network: Network | None, project: str, nic: Mapping[str, str]) -> list[str]:
-    """Return a NIC's aliases, or none if it has escaped `check`, as when its network was created after its profile."""
+    """Return a NIC's DNS aliases, or an empty list if they cannot take effect.
+
+    Such aliases can get past `check`, for example if the network was created after the profile that has the NIC.
+    """
     return [] if alias_error(network, project, nic) else dns_aliases.of_nic(nic)
 
 
@@ -95,7 +98,7 @@ class AliasedNic:
 
 
 def addresses_of(nic: AliasedNic, config: Mapping[str, str], leased: list[str]) -> Iterator[str]:
-    """Yield a NIC's address in each subnet of its bridge: the leased one, else the static one, else that of SLAAC."""
+    """Yield a NIC's address in each subnet of its bridge: the leased, or else the static, or else the SLAAC address."""
     for key in ("ipv4.address", "ipv6.address"):
         configured = nic.configured.get(key, "")
         if not is_set(config, key) or configured == NONE:

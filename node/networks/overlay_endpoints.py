@@ -69,7 +69,10 @@ def _host(address: str) -> str:
 
 
 async def publish(node: Node, wireguard: WireGuard | None) -> None:
-    """Update this member's record if the host has changed. Only that needs a quorum. A witness has no `wireguard`."""
+    """Update this member's `OverlayEndpoint` record if the host has changed.
+
+    A quorum is needed only if the record changes. For a witness, `wireguard` is None.
+    """
     key = str(node.member)
     member = node.store.view().get(MEMBERS, key)
     if member is None or not _is_member(node.store.view(), key):

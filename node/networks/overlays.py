@@ -129,7 +129,7 @@ class Overlays:
             await self._sync_or_raise({port.network for port in ports})
 
     async def read_publications(self, number: int) -> None:
-        """Apply this host's published ports to the overlay with a number now, and to the other overlays soon.
+        """Apply this host's published ports to the overlay `number` now, and to the other overlays soon.
 
         A withdrawn port needs no call, because the removal of its table on the host causes a check.
 
@@ -143,7 +143,7 @@ class Overlays:
             )
 
     async def remove(self, number: int) -> None:
-        """Remove the overlay with a number from this host, if it exists."""
+        """Remove the overlay `number` from this host, if it exists."""
         async with self._lock:
             self._forget(number)
             await overlay.remove(self._node.directory, number)

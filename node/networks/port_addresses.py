@@ -58,14 +58,16 @@ def dynamic_addresses(ports: Iterable[Port]) -> set[str]:
 
 
 def as_released(port: Port, addresses: list[str]) -> Iterator[str]:
-    """Yield a port's untrusted former IP addresses in the form of `PortIndex.released`, without invalid ones."""
+    """Yield a port's former IP addresses in the form of `PortIndex.released`. Invalid addresses are skipped."""
     for text in addresses[: len(IP_FILTERS)]:
         with suppress(ValueError):
             yield _prefix(port) + str(ip_address(text.partition("%")[0]))
 
 
 def assign(tx: Tx, port: Port, nic: Mapping[str, str], previous: Port | None, released: list[str]) -> Port:
-    """Return a port with its IP addresses. It keeps those of `previous`, or gets back `released` ones, if they fit.
+    """Return a port with its IP addresses assigned.
+
+    The port keeps the addresses of `previous`, or gets back addresses from `released`, if they fit the overlay.
 
     Raises:
         Invalid: A static address does not fit the overlay, or a subnet is full.

@@ -102,7 +102,7 @@ def _requests(instance: Expanded, member: int) -> tuple[_Request, ...]:
 
 
 class StaticLeases:
-    """Keeps `networks`, by name, in line with the database.
+    """Keeps the static DHCP leases of each network up to date with the database. `networks` has them by name.
 
     A contested address goes to only one NIC. Given duplicates, dnsmasq would use whichever file it reads first.
     """
@@ -166,7 +166,7 @@ class StaticLeases:
             self.networks[network].discard(address)
 
     def forget_changes(self, written: Container[str]) -> None:
-        """Drop the changes of the networks that have no reader, which are those outside `written`."""
+        """Drop the recorded changes of the networks that are not in `written`, because nothing will read them."""
         for name in [name for name in self.networks if name not in written]:
             self.networks[name].changed.clear()
             if not self.networks[name].by_hwaddr:
@@ -174,7 +174,9 @@ class StaticLeases:
 
 
 def needs_reload(obsolete: Collection[StaticLease], total: int, clients: Container[str], *, is_asking: bool) -> bool:
-    """Return whether a dnsmasq must forget its obsolete leases now, for which it reads all `total` files again.
+    """Return whether a dnsmasq must reload now, to forget its obsolete static leases.
+
+    A reload is costly, because dnsmasq reads all `total` lease files again.
 
     Args:
         clients: The MAC addresses that are running or have an address from that dnsmasq.
@@ -192,7 +194,8 @@ async def _dynamic_leases(bridge: Bridge) -> Sequence[Lease]:
 class LeaseWriter:
     """Keeps the dnsmasq of one bridge in line with its `NetworkLeases`. Calls must not overlap with their update.
 
-    It gets the NICs that have or can ask for one of its addresses, and all static addresses, to keep them free.
+    The dnsmasq gets the leases of the NICs that have or can ask for one of its addresses. It also gets all static
+    addresses, so that it does not give them to other NICs.
     """
 
     def __init__(self, leases: NetworkLeases) -> None:

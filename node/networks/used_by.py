@@ -128,7 +128,10 @@ def configured_nics(view: View, owner: str) -> Iterator[tuple[str, Device]]:
 
 
 async def urls_by_name(view: View, owner: str, key: str) -> dict[str, list[str]]:
-    """Return the URLs of the instances and profiles by each name in their NICs' key `network` or `security.acls`."""
+    """Map each network or ACL name to the URLs of the instances and profiles whose NICs use it.
+
+    `key` is the NIC key that holds the names: `network` or `security.acls`.
+    """
     urls: dict[str, dict[str, None]] = {}
     async for url, nic in Sliced(configured_nics(view, owner)):
         for name in split_list(nic.get(key, "")):

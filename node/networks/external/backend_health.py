@@ -14,11 +14,14 @@ from lxdnode.node.store.tables import View
 ONLINE = "online"
 OFFLINE = "offline"
 UNKNOWN = "unknown"
-"""Such a backend keeps its connections, but gets new ones only if none is online."""
+"""A backend of unknown health keeps its connections, but gets new connections only if no backend is online."""
 
 
 def backend_members(view: View, service: Service) -> set[int]:
-    """Return the IDs of the members with a target of an address that runs, or will again when its host is back."""
+    """Return the IDs of the members that have a backend of an external address.
+
+    A backend counts if it is running, or will run again when its host is back.
+    """
     network = holding_of(view, service.address).network
     members = set()
     for address in service.target_addresses:
@@ -46,10 +49,10 @@ def _should_run(view: View, id: str) -> bool:
 
 
 class Vacancy(NamedTuple):
-    """Targets of an external address that no instance is behind.
+    """The targets of an external address that lead to no instance.
 
     Attributes:
-        message: Describes the first such target, as a predicate of which the address is the subject.
+        message: Describes the first such target, as a phrase to follow the address in a message.
         is_total: The address has no other target.
     """
 
@@ -59,7 +62,7 @@ class Vacancy(NamedTuple):
 
 
 def vacancy(view: View, service: Service) -> Vacancy | None:
-    """Return what is wrong with the targets of an external address, or None if an instance is behind each."""
+    """Return the targets of an external address that lead to no instance, or None if every target has an instance."""
     network = holding_of(view, service.address).network
     overlay = service.network.name
     addresses = service.target_addresses
@@ -104,5 +107,5 @@ def _status(view: View, id: str) -> str | None:
 
 
 def worst(*statuses: str) -> str:
-    """Return the status of a backend that has several."""
+    """Return the worst of several backend statuses: offline, then unknown, then online."""
     return min(statuses, key=(OFFLINE, UNKNOWN, ONLINE).index)

@@ -24,7 +24,10 @@ _REMOVAL_DELAY = 3.0
 
 
 def why_not_automatic(view: View) -> str:
-    """Return why addresses do not fail over, or "" if they do. Only then are they held under leases."""
+    """Return why external addresses do not fail over, or "" if they do.
+
+    A member holds addresses under its failover lease only if they fail over.
+    """
     if not has_three_voters(view):
         return "failover needs a cluster with three voters"
     return "" if int(value_of(view, 0, HEALING_THRESHOLD)) else f"{HEALING_THRESHOLD} is not set"
@@ -58,7 +61,7 @@ def check_unused(view: View, address: str) -> None:
 
 
 def reserve(tx: Tx, network: str, address: str) -> None:
-    """Assign an unused address to an overlay. A member that has yet to withdraw it stays its holder.
+    """Assign an unused address to an overlay. A member that still answers for the address remains its holder.
 
     Raises:
         Invalid: The address cannot move between members.
@@ -87,7 +90,7 @@ def claim(tx: Tx, address: str, member: int, revision: int, is_leased: bool) -> 
     This always writes, so that a release or claim whose outcome the member does not know can no longer commit.
 
     Args:
-        revision: That of the record on which the member has based its decision.
+        revision: The revision of the record on which the member has based its decision.
     """
     holding = holding_of(tx, address)
     if tx.revision(HOLDINGS, address) != revision or (is_leased and lease_state(tx, member) != "active"):
@@ -104,13 +107,15 @@ def claim(tx: Tx, address: str, member: int, revision: int, is_leased: bool) -> 
 
 
 def update(tx: Tx, address: str, old: Holding, new: Holding) -> None:
-    """Replace the record of an address, unless it has changed."""
+    """Replace the record of an external address with `new`, provided that it still equals `old`."""
     if tx.get(HOLDINGS, address) == old:
         tx.put(HOLDINGS, address, new)
 
 
 def release(tx: Tx, address: str, member: int, rerouted_at: float = 0.0) -> None:
-    """Record that a member has withdrawn an address. If it is free and no longer in use, delete its records.
+    """Record that a member has stopped answering for an external address.
+
+    If the address is then free and no longer in use, its records are deleted.
 
     Args:
         rerouted_at: The present Unix time, if the member gives way because it is cut off.
@@ -127,7 +132,10 @@ def release(tx: Tx, address: str, member: int, rerouted_at: float = 0.0) -> None
 
 
 def remove_member(tx: Tx, member: int) -> None:
-    """Free the addresses of a removed member. It may only be cut off, so its lease must run out first."""
+    """Free the external addresses of a removed member.
+
+    The member may merely be cut off and still answer, so its lease must run out before another member takes them.
+    """
     for address, holding in list(tx.all(HOLDINGS)):
         if tx.get(REACH, str(member), address):
             tx.delete(REACH, str(member), address)
@@ -137,7 +145,11 @@ def remove_member(tx: Tx, member: int) -> None:
 
 
 def await_present_holders(tx: Tx, present: View, member: int) -> None:
-    """In a backup that `member` restores, wait for the members that have taken its addresses since it was made."""
+    """Delay the use of external addresses in a database backup that `member` is restoring.
+
+    Other members may have taken an address since the backup was made, and need time to stop answering for it. `present`
+    is the database before the restore.
+    """
     for address, saved in list(tx.all(HOLDINGS)):
         holding = holding_of(present, address)
         if holding.network and holding.member != member:

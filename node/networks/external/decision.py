@@ -8,15 +8,17 @@ from typing import NamedTuple
 from lxdnode.node.records.external_addresses import Reach
 
 BETTER_FOR = 10.0
-"""Seconds for which another member must have done better than a holder that is cut off."""
+"""Seconds for which another member must have had better connectivity before a cut-off holder gives up an address."""
 REROUTE_PAUSE = 300.0
-"""Minimum seconds between two moves of an address for that reason."""
+"""Minimum seconds between two moves of an address to a member with better connectivity."""
 _GATEWAY_RANKS = {"silent": 0, "resolves": 1, "answers": 2}
 
 
 @dataclass(frozen=True)
 class Paths:
-    """What the members have found by probing for one address. All keys are member IDs.
+    """The members' probe results for one external address: who reaches the gateway and the backends.
+
+    All keys are member IDs.
 
     Attributes:
         reaches: The reports of the members that respond.
@@ -31,17 +33,20 @@ class Paths:
         return self.reaches[member].gateway if member in self.reaches else ""
 
     def lost_backends(self, member: int) -> list[str]:
-        """Return the names of the backends' members that a member does not reach."""
+        """Return the names of the members that have a backend, and that `member` cannot reach."""
         unreachable = self.reaches[member].unreachable if member in self.reaches else ()
         return [self.backends[other] for other in unreachable if other in self.backends]
 
     def is_off_lan(self, member: int) -> bool:
-        """Return whether the gateway answers others better than a member. What all lack says nothing about one."""
+        """Return whether the gateway responds better to other members than to `member`.
+
+        If the gateway responds to no member, no member counts as being off the LAN.
+        """
         best = max((_GATEWAY_RANKS.get(reach.gateway, 0) for reach in self.reaches.values()), default=0)
         return _GATEWAY_RANKS.get(self.gateway(member), best) < best
 
     def outage(self, member: int) -> str:
-        """Return why no client would be served through a member, as a predicate, or ""."""
+        """Return why no client would be served through a member, as a phrase to follow its name, or ""."""
         if self.is_off_lan(member):
             return "does not reach the gateway of the LAN"
         lost = self.lost_backends(member)
@@ -50,24 +55,25 @@ class Paths:
         return ""
 
     def does_better(self, member: int, holder: int) -> bool:
-        """Return whether a member is known to have the paths for lack of which the holder serves no client."""
+        """Return whether `holder` can serve no client, while `member` is known to have the missing connectivity."""
         has_lan = self.gateway(member) in _GATEWAY_RANKS or not self.is_off_lan(holder)
         return bool(self.outage(holder)) and has_lan and not self.outage(member)
 
 
 @dataclass(frozen=True)
 class Situation:
-    """All that decides whether the holder of an address passes it on. Members are IDs, and times are seconds.
+    """The facts that decide whether an external address moves to another member. Members are IDs, and times seconds.
 
     Attributes:
-        successors: The members that could take it, best first.
-        target: The member to which it is to move, or 0.
-        is_target_stalled: That member has been silent for only a moment.
-        retirement: Why the holder must give up its addresses even without failover, as a predicate, or "".
-        problem: Why it cannot go on announcing this one, as a predicate, or "".
+        successors: The members that could take the address, best first.
+        target: The member to which the address is to move, or 0.
+        is_target_stalled: The member `target` has been silent for only a moment.
+        retirement: Why the holder must give up its addresses even without failover, as a phrase to follow its name, or
+            "".
+        problem: Why the holder cannot go on announcing this address, as a phrase to follow its name, or "".
         is_automatic: Addresses fail over.
-        better_for: For how long each member has done better than the holder without a break.
-        since_reroute: The time since the address last moved because another member did better.
+        better_for: For how long each member has had better connectivity than the holder without a break.
+        since_reroute: The time since the address last moved because another member had better connectivity.
     """
 
     holder: int
@@ -83,14 +89,17 @@ class Situation:
 
 
 class Decision(NamedTuple):
-    """The ID of the member that is to hold an address, and why, as a predicate of the present holder."""
+    """The ID of the member that is to hold an address, and the reason.
+
+    The reason is a phrase to follow the name of the present holder.
+    """
 
     member: int
     reason: str
 
 
 def decide(situation: Situation) -> Decision:
-    """Return who is to hold an address that has a holder."""
+    """Decide whether an external address stays with its present holder, or to which member it moves."""
     holder = situation.holder
     must_leave = situation.retirement or (situation.problem if situation.is_automatic else "")
     outage = situation.paths.outage(holder)

@@ -66,10 +66,10 @@ class Lease(Protocol):
 
     @property
     def is_held(self) -> bool:
-        """Whether the lease is valid. The local database then has every takeover from this member."""
+        """Whether the lease is valid. If so, the local database shows every takeover from this member."""
 
     def want_for_addresses(self, is_wanted: bool) -> None:
-        """Have the lease acquired although no address is held under it yet."""
+        """Set whether to acquire the lease for external addresses, even before this member holds any of them."""
 
 
 class ExternalAddresses:
@@ -83,7 +83,10 @@ class ExternalAddresses:
         self.problems = LastingProblems(node)
 
     async def run(self, raft: RaftNode) -> None:
-        """Follow the database until cancelled. The host then keeps answering."""
+        """Take and release external addresses as the database changes, until cancelled.
+
+        After the cancellation, the host keeps answering for its addresses.
+        """
         if self._is_shut_down:
             return
         async with trio.open_nursery() as nursery, raft.watch(*(table.name for table in _TABLES)) as changes:
@@ -99,7 +102,10 @@ class ExternalAddresses:
         return translator.health if translator else {}
 
     async def shut_down(self) -> None:
-        """Stop answering because the host shuts down. With failover and a quorum that stays, hand over first."""
+        """Stop answering for all external addresses, because the host shuts down.
+
+        If failover is on and the cluster keeps its quorum, the addresses are first passed to other members.
+        """
         node = self._node
         self._is_shut_down = True
         if (holder := self._holder) is None:

@@ -1,4 +1,4 @@
-"""The external addresses for which this host answers. `holder` decides which those are."""
+"""Set up the external addresses for which this host answers. The module `holder` decides which addresses those are."""
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping
@@ -60,7 +60,9 @@ class HostAddresses:
         return Reach(interface=segment.name if segment else "", problem=problem, is_own=links.has(service.address))
 
     async def prepare(self, links: Links, service: Service, instances: Mapping[str, str]) -> None:
-        """Have an address translated if its overlay is running. This draws no traffic yet.
+        """Set up the address translation for an external address, if its overlay is running.
+
+        The address is not announced yet, so no traffic arrives.
 
         Args:
             instances: The result of `backend_health.of_instances`.
@@ -84,12 +86,15 @@ class HostAddresses:
         self.translators[address].update(service, instances)
 
     def arm(self, address: str) -> None:
-        """Have the fence withdraw an address when the lease runs out, if it is prepared."""
+        """Make the fence withdraw a prepared address when this member's failover lease runs out."""
         if announcement := self._saved.by_address.get(address):
             self._fence.arm_address(address, announcement.withdrawal)
 
     async def announce(self, address: str, *, is_leased: bool) -> int:
-        """Answer for a prepared address. Return the `Service.revision` that is in effect, or 0 if it does not yet."""
+        """Answer for a prepared address on the LAN.
+
+        Returns the `Service.revision` that is in effect, or 0 if the host does not answer for the address yet.
+        """
         if (translator := self.translators.get(address)) is None:
             return 0
         if is_leased:

@@ -70,7 +70,7 @@ async def wait_until_left(node: Node, member: int) -> None:
 
 
 async def wait_for_handover(node: Node, seconds: float) -> None:
-    """On a host that shuts down, wait until other members answer for its addresses, for as long as one still can.
+    """On a host that shuts down, wait until other members answer for its addresses, or until none can any more.
 
     If all hosts shut down at once, the lease runs out meanwhile. The instances need that time to stop cleanly.
     """
@@ -91,7 +91,7 @@ def _has_left(view: View, member: int) -> bool:
 
 
 async def wait_for_members(node: Node) -> None:
-    """Give silent members a moment, so that a short stall does not make `request` fail."""
+    """Wait briefly for members that have stopped responding, so that a short stall does not make `request` fail."""
     online = {member.number for member in node.members.online()} - node.members.stopping()
     await _wait(node, lambda _view: online <= node.members.reachable(), _STALL)
 

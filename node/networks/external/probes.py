@@ -1,7 +1,7 @@
 """Probe the paths that the traffic of external addresses would take through this member.
 
-It arrives through the gateway, and leaves through the overlay's tunnels. Only the gateway's and the members' kernels
-are asked, never a guest: a tenant could otherwise move addresses by not answering.
+That traffic arrives through the gateway, and leaves through the overlay's tunnels. Only the gateway's and the members'
+kernels are asked, never a guest: a tenant could otherwise move addresses by not answering.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -65,7 +65,7 @@ class Probes:
         """Whether each path works. One that has neither answered nor been silent for long enough is missing."""
 
     async def run_round(self, view: View, member: int, links: Links) -> bool:
-        """Probe each path of the member with an ID once. Return whether the results have changed."""
+        """Probe each network path of this member once, and return whether the results have changed."""
         routes = await _find_routes(view, member, links)
         tests: dict[_Path, Callable[[], Awaitable[bool]]] = {}
         for route in routes.values():
@@ -101,7 +101,10 @@ class Probes:
         return misses
 
     def complete(self, address: str, reach: Reach, recorded: Reach) -> Reach:
-        """Add the results to the `reach` of an address. Until there are some, as after a restart, the old ones stay."""
+        """Return the `reach` of an address with the probe results added.
+
+        While there are no results yet, as after a restart, those in `recorded` are kept.
+        """
         route = self._routes.get(address)
         if route is None:
             return replace(reach, gateway=recorded.gateway, unreachable=recorded.unreachable)

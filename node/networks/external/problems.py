@@ -1,4 +1,4 @@
-"""Tell the lasting problems of external addresses from the moments of a restart, a move or a new probe result."""
+"""Report only the lasting problems of external addresses, not brief ones from a restart, move or new probe result."""
 
 import trio
 
@@ -14,10 +14,10 @@ _RISK_AFTER = 15.0
 
 
 class LastingProblems:
-    """Follows the states of the addresses, and has the diagnostic checks run when a problem has lasted or ends.
+    """Tracks the states of external addresses, and runs the diagnostic checks when a problem persists or ends.
 
     Attributes:
-        current: The problem of each address that has had the same one for long enough.
+        current: The problem of each address that has had the same problem for long enough.
     """
 
     def __init__(self, node: Node) -> None:

@@ -28,9 +28,10 @@ class AddressStatus(msgspec.Struct):
         type: `forward` or `load-balancer`.
         location: The member that holds the address, or "".
         interface: Where that member answers ARP or neighbour solicitations. If "", the address must be routed to it.
-        status: `Protected` if it would fail over, `Unprotected` if it only works, `Moving` or `Down`.
-        message: Why it is not `Protected`, and which of its targets has no instance or a stopped one.
-        instances: The names of the instances to which it is bound.
+        status: `Protected` if the address would fail over, `Unprotected` if it works but would not fail over, `Moving`
+            or `Down`.
+        message: Why the address is not `Protected`, and which of its targets has no instance or a stopped one.
+        instances: The names of the instances to which the address is bound.
     """
 
     address: str
@@ -69,7 +70,7 @@ def location_of(view: View, address: str) -> str:
 
 
 def announcement_problem(view: View, address: str, member: int) -> str:
-    """Return why a member's host cannot announce an address, as a predicate, or ""."""
+    """Return why a member's host cannot announce an address, as a phrase to follow the member's name, or ""."""
     reaches = {int(key): reach for key, reach in view.all(REACH, address)}
     if owners := [number for number, reach in reaches.items() if reach.is_own]:
         return f"must not announce an address that is configured on {name_of(view, owners[0])}"
@@ -156,7 +157,7 @@ class Candidates:
         return db.why_not_automatic(self._view) or (self.why_stuck(address) if must_move else "")
 
     def situation(self, address: str) -> Situation:
-        """Return what every member knows of the facts that decide who holds an address."""
+        """Return the facts that decide who holds an address, as far as every member knows them."""
         holding = holding_of(self._view, address)
         return Situation(
             holding.member,

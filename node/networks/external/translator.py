@@ -28,7 +28,10 @@ _ROUND_DELAY = 0.1
 
 
 class ProjectShare:
-    """Bounds the work that the addresses of one project cause on this member. Beyond it, only they are delayed."""
+    """Limits the work that one project's external addresses cause on this member.
+
+    Work beyond the limit delays only that project's addresses.
+    """
 
     def __init__(self) -> None:
         self.rules = trio.Lock()
@@ -36,7 +39,7 @@ class ProjectShare:
         self._turn = trio.Lock()
 
     async def probe(self, namespace: Namespace, endpoint: Endpoint, seconds: float) -> bool:
-        """Probe an endpoint when it is its turn."""
+        """Probe an endpoint as soon as the project's limit allows it."""
         async with self._open:
             async with self._turn:
                 await trio.sleep(_PROBE_SPACING)
@@ -49,7 +52,9 @@ def endpoint_of(target: Port) -> Endpoint:
 
 
 class Translator:
-    """Translates one address in an overlay's namespace, in a task of its own so that it delays no takeover.
+    """Maintains the NAT rules of one external address in its overlay's network namespace.
+
+    Each translator has its own task, so that it cannot delay the takeover of an address.
 
     Args:
         on_change: Called when `applied` or `error` has changed.
@@ -76,7 +81,7 @@ class Translator:
         self.health: dict[Endpoint, str] = {}
 
     def update(self, service: Service, instances: Mapping[str, str]) -> None:
-        """Have the current forward or load balancer applied, with the result of `backend_health.of_instances`."""
+        """Schedule an update of the rules. `instances` is the result of `backend_health.of_instances`."""
         if instances != self._instances:
             self._instances = instances
             self._wake.set()
@@ -90,7 +95,7 @@ class Translator:
         self._wake.set()
 
     async def run(self, turn: trio.Lock) -> None:
-        """Maintain the rules until stopped. `turn` keeps the next translator of the address waiting until then."""
+        """Maintain the rules until stopped. The lock `turn` makes the address's next translator wait until then."""
         async with turn:
             while not self._is_stopped:
                 await self._follow(self._service)
