@@ -1,8 +1,8 @@
 """Refresh a stopped instance from its source (API extension `container_incremental_copy`).
 
-New snapshots and the new files are first received into pending snapshots. Marking the intent record as complete decides
-the refresh: a crash before that leaves the previous copy, and after it the next daemon process finishes the refresh. As
-in LXD, the instance's configuration is left to the client.
+New snapshots and the new files are first received into pending snapshots. The refresh is committed by marking its
+intent record as complete. A crash before that point leaves the previous copy. After that point, the next daemon process
+finishes the refresh. As in LXD, the instance's configuration is left to the client.
 
 If both sides have a common snapshot on btrfs or ZFS, only the differences from it arrive, as native streams. Otherwise
 rsync updates a clone of the instance's files.
@@ -85,7 +85,10 @@ class RefreshSource(FilesSource, Protocol):
         """Return the IDs of the source's snapshots by name, oldest first, or {} if it cannot send streams to a pool."""
 
     async def request(self, snapshots: Collection[str], base: str) -> None:
-        """Announce which snapshots will be transferred, and the source's name of the base, or "" for rsync."""
+        """Announce which snapshots will be transferred.
+
+        `base` is the source's name for the common snapshot from which streams start, or "" for rsync.
+        """
 
     def streams(
         self, snapshots: Collection[str], base: str
@@ -200,14 +203,16 @@ class Refreshes:
             await self._replace_files(id, intent, receive, requestor)
 
     async def stage(self, id: str, stage: str, source: FilesSource, requestor: str, trigger: str) -> Volume:
-        """Receive an instance's new files, as a step of a saga that holds its lock. `finish` must follow.
+        """Receive an instance's new files into a staging volume, without replacing the present files yet.
+
+        This is one step of a longer operation that holds the instance's lock. The caller must call `finish` afterwards.
 
         Args:
             stage: A new ID. It is the instance's `Status.last_stage` once it has these files.
-            trigger: See `RefreshIntent`.
+            trigger: The template trigger that the next start applies, or "" for none.
 
         Returns:
-            The volume that has the files until then.
+            The staging volume, which has the new files until `finish`.
         """
         async with self._instances.exclusive(id, Action.REFRESH):
             self.check_stopped(id)
@@ -218,7 +223,7 @@ class Refreshes:
         return _pending_volume(instance, stage)
 
     async def decide(self, id: str) -> None:
-        """Record that the staged files of an instance replace its present ones."""
+        """Commit to replacing an instance's present files with its staged files. `finish` carries that out."""
         if intent := self._node.local_state.get(REFRESHES, id):
             await self._node.local_state.put(REFRESHES, id, msgspec.structs.replace(intent, is_complete=True))
 

@@ -72,7 +72,7 @@ class Tarball:
             self.upload.close()
 
     def check_unsigned(self) -> None:
-        """Raise Forbidden if the backup could evade a disk limit unless this cluster has created it.
+        """Raise Forbidden if a backup without this cluster's signature could evade a disk limit.
 
         Send streams are received under no quota, and a few bytes of one can allocate or clone terabytes.
         """
@@ -108,9 +108,9 @@ async def receive(
 
     Args:
         limit: The bound on the decompressed tarball, if a restricted client sends it.
-        upload: Likewise for the file as it is sent. It counts until the tarball is discarded.
+        upload: The bound on the file as it is sent. The file counts until the tarball is discarded.
         is_iso: The client says that it sends an ISO image.
-        turn: Held while the stored file is read.
+        turn: A lock that is held while the stored file is read.
 
     Raises:
         Invalid: The upload is neither a backup nor a usable disk or ISO image.

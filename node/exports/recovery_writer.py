@@ -1,4 +1,4 @@
-"""Keep the files current from which a pool's contents can be recovered without the database.
+"""Maintain the recovery files, from which a pool's contents can be recovered without the database.
 
 These are the `backup.yaml` in each instance's volume, and the descriptions of custom volumes. They are written in the
 background shortly after a change. Rejected: writing them in each operation, as LXD does, which slows every operation

@@ -39,8 +39,8 @@ def check_compressor(name: str, *, is_admin: bool) -> None:
     """Check the compression algorithm of a request. "" selects the server's default.
 
     Raises:
-        Invalid: It is not supported.
-        Forbidden: It has options that only an administrator may use.
+        Invalid: The algorithm is not supported.
+        Forbidden: The algorithm has options that only an administrator may use.
     """
     try:
         if name:
@@ -289,8 +289,8 @@ def update_existing(
 def check_already_public(view: View, project: str, fingerprint: str) -> None:
     """Raise NodeError if a copy request would make an existing private image public.
 
-    A remote server could choose which one: it can list an image that it does not have, and clients pass on its
-    fingerprints.
+    A remote server could choose which image becomes public: it can list an image that it does not have, and clients
+    pass on its fingerprints.
     """
     if not find(view, project, fingerprint)[1].public:
         raise NodeError(
@@ -344,7 +344,7 @@ def check_auto_update_unchanged(view: View, project: str, fingerprint: str, auto
     """Check that an image's `auto_update` has not changed since its refresh began.
 
     Raises:
-        NodeError: It has changed.
+        NodeError: The setting has changed.
         NotFound: The image no longer exists.
     """
     if find(view, project, fingerprint)[1].auto_update != auto_update:

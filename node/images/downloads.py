@@ -137,8 +137,8 @@ class Downloads:
 
         Args:
             project: The project of the instance that needs the image.
-            restricted: A restricted client asks. This is implied in a restricted project, whose clients can edit the
-                references of its instances.
+            restricted: The request comes from a restricted client. This is implied in a restricted project, whose
+                clients can edit the references of its instances.
         """
         view = self._node.store.view()
         owner = effective_project(view, project, IMAGES_FEATURE)

@@ -57,7 +57,7 @@ def replace(tx: Tx, project: str, prefix: str, profiles: Sequence[str]) -> None:
 
 
 def find_ids(view: View, project: str, profiles: Sequence[str]) -> list[str]:
-    """Return the list to store for profile names. Raises Invalid if one does not exist or is listed twice."""
+    """Convert profile names to the list that an image stores. Raises Invalid for a missing or repeated profile."""
     owner = effective_project(view, project, PROFILES_FEATURE)
     ids: list[str] = []
     for name in profiles:

@@ -60,7 +60,7 @@ def login_for(view: View, source: Remote, secret: str) -> Registry:
         secret: USER:PASSWORD as in a URL, or "".
 
     Raises:
-        Invalid: Those of the request are malformed.
+        Invalid: The credentials or the certificate of the request are malformed.
     """
     id = view.find(REGISTRIES.kind, source.reference.registry, source.project)
     login = (view.get(REGISTRIES, id) if id else None) or Registry()

@@ -41,7 +41,8 @@ class Shortfall:
     def members(self, fingerprint: str) -> list[int]:
         """Return the IDs of the members that should fetch an image. There are none if no online member can supply it.
 
-        A failure domain with fewer copies comes first, and an evacuated member last. The hash spreads the images.
+        Members in a failure domain with fewer copies come first, and evacuated members come last. Ties are broken by a
+        hash, which spreads the images over the members.
         """
         view, chosen = self._view, list[int]()
         suppliers = self._suppliers.intersection(db.member_ids(view, fingerprint))

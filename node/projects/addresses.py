@@ -1,4 +1,4 @@
-"""Keep a restricted project away from the addresses of other projects, and those away from its own.
+"""Prevent a restricted project from using the addresses of other projects, and other projects from using its own.
 
 An address belongs to the project that has configured it, whether or not its instance runs. Conflicts between other
 instances are found when they start (`instances/running/address_conflicts.py`).
@@ -69,7 +69,10 @@ def are_separated(view: View, first: str, second: str) -> bool:
 
 
 def check_transaction(tx: Tx) -> None:
-    """Raise Forbidden if a transaction gives an instance an address of a project from which it is separated."""
+    """Raise Forbidden if a transaction gives an instance an address that belongs to another project.
+
+    This applies only if at least one of the two projects is restricted.
+    """
     changed = _changed_instances(tx)
     if not changed or not any(is_restricted(project) for _id, project in tx.peek.all(PROJECTS)):
         return

@@ -26,7 +26,7 @@ def _addresses(tx: Tx, project: str) -> list[str]:
 
 
 def check_new(tx: Tx, name: str, address: str) -> None:
-    """Raise Forbidden unless the project `name` may have one more external address, and may have this one."""
+    """Raise Forbidden unless the project `name` may have another external address, and may use `address`."""
     project = find_project(tx, name)
     assert project is not None, "a project with a network cannot be deleted"
     if not _is_granted(project, address):

@@ -36,7 +36,7 @@ RESTRICTED_ADDRESS_LIMIT = 32
 
 
 def parse_granted_subnet(item: str) -> IPv4Network | IPv6Network:
-    """Parse an address or a subnet, or raise ValueError. It may follow LXD's prefix `UPLINK:`, a mere label."""
+    """Parse an address or a subnet, or raise ValueError. LXD's prefix `UPLINK:` is accepted and ignored."""
     label, _, rest = item.partition(":")
     with suppress(ValueError):
         return ip_network(item)

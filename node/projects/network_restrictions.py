@@ -69,7 +69,10 @@ def check_network(view: View, project: Project, network: Network) -> None:
 
 
 def check_acl(view: View, project: Project, old: Acl | None, record: Acl) -> None:
-    """Raise Forbidden if a restricted project's ACL, which `view` has, is too large alone or with the others."""
+    """Raise Forbidden if a restricted project's ACL is too large, alone or together with the project's other ACLs.
+
+    `view` must already contain the ACL.
+    """
     if not _applies(project):
         return
     rules = [*record.ingress, *record.egress]

@@ -30,7 +30,7 @@ _UNLOCKED_GROWTH = 16 << 10
 
 
 def limit_of(view: View, name: str, budget: Budget) -> int | None:
-    """Return a project's limit in bytes for a budget that has a key, or None if it has no limit."""
+    """Return a project's limit in bytes for a `Budget` that has a configuration key, or None if there is no limit."""
     project = find_project(view, name)
     if project and budget.key in project.config:
         return parse_size(project.config[budget.key])
@@ -38,7 +38,7 @@ def limit_of(view: View, name: str, budget: Budget) -> int | None:
 
 
 def exceeded(name: str, budget: Budget, limit: int, needed: int) -> Forbidden:
-    """Return the error for a project that would have `needed` bytes."""
+    """Return the error for a project that would need `needed` bytes, which is more than its limit."""
     return Forbidden(
         f'Project "{name}" would have {format_size(needed)} of {budget.subject}, but "{budget.key}" is '
         f"{format_size(limit)}: {budget.remedy}, or have an administrator raise the limit"

@@ -49,7 +49,7 @@ _MIN_PROBE_INTERVAL = 5
 _MAX_AUTOSTART_DELAY = 30
 """Seconds for which an instance may delay the autostart of other projects' instances. A slow start can do the same."""
 MAX_ACLS = 8
-"""ACLs per network or NIC."""
+"""Maximum number of ACLs per network or NIC."""
 _MAX_NICS = 16
 """NICs per instance. A bridge has 1023 ports for all projects."""
 
@@ -499,11 +499,11 @@ DEVICE_RULES = {
 def check_devices(
     view: View, project: Project, subject: str, devices: Mapping[str, Device], *, earlier: Collection[Device] = ()
 ) -> None:
-    """Raise Forbidden if a restricted project may not use one of the devices of `subject`, or so many of a kind.
+    """Raise Forbidden if a restricted project may not use one of the devices of `subject`, or has too many of one kind.
 
     Args:
         earlier: The devices that `subject` has had before, as in its backup. Their overlays may have been deleted. Such
-            a NIC cannot start until its network exists again, and the creation of that is checked.
+            a NIC cannot start until its network exists again, and the creation of that network is checked.
     """
     nics = sum(device.get("type") == "nic" for device in devices.values())
     if nics > _MAX_NICS and _setting(project, _NIC) == "managed":

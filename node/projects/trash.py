@@ -1,9 +1,10 @@
 """Queries and transaction functions of the trash, which keeps deleted instances and custom volumes (doc/trash.md).
 
-An entry has the ID of its object, and the snapshot records stay where they are. The entry is written when the deletion
-begins and removed when a restore ends, and is `in_transit` while the object has a record too. Whatever removes the data
-of an object with an entry renames it into the trash instead. The crash recovery of deletions and creations therefore
-also completes a move to the trash, and rolls back a restore (node/DESIGN.md, "The trash").
+An entry is the record of one instance or volume in the trash. An entry has the ID of its object, and the snapshot
+records stay where they are. The entry is written when the deletion begins and removed when a restore ends, and is
+`in_transit` while the object has a record too. Whatever removes the data of an object with an entry renames it into the
+trash instead. The crash recovery of deletions and creations therefore also completes a move to the trash, and rolls
+back a restore (node/DESIGN.md, "The trash").
 """
 
 import math
@@ -79,7 +80,7 @@ def due_time(view: View, entry: TrashedObject) -> float:
 
 
 def is_restorable(view: View, entry: TrashedObject) -> bool:
-    """Return whether clients see an entry."""
+    """Return whether a trash entry can be restored. Clients see only such entries."""
     return not entry.in_transit and due_time(view, entry) > time.time()
 
 
@@ -113,13 +114,13 @@ def on_member(view: View, member: int) -> list[tuple[str, TrashedObject]]:
 
 
 def keeping(view: View, id: str) -> TrashedObject | None:
-    """Return the entry into which an object's data must be renamed instead of being deleted, or None."""
+    """Return the trash entry that is to receive an object's data instead of the data being deleted, or None."""
     entry = view.get(TRASH, id)
     return None if entry is None or entry.is_discarded else entry
 
 
 def is_stored_name(view: View, name: str) -> bool:
-    """Return whether an entry has a name on the host, which no instance or custom volume may then get."""
+    """Return whether a trash entry uses `name` on the host. No instance or custom volume may then get that name."""
     return _NAME_PREFIX in name and view.find(_STORED_NAME, name) is not None
 
 
@@ -207,7 +208,9 @@ def insert(tx: Tx, id: str, entry: TrashedObject) -> None:
 
 
 def settle(tx: Tx, id: str, contents: Callable[[], Contents]) -> bool:
-    """Complete an object's entry in the transaction that deletes its record, and return whether it has one.
+    """Complete an object's trash entry, and return whether the object has one.
+
+    Call this in the transaction that deletes the object's own record.
 
     Args:
         contents: Returns the object's records. After a failed restore, the original ones are kept instead.
@@ -283,7 +286,9 @@ def finish_restore(tx: Tx, id: str, name: str) -> None:
 
 
 def delete(tx: Tx, project: str, id: str, requestor: str) -> None:
-    """Discard an entry at a client's request. That may be the only way to finish a deletion whose rename fails.
+    """Discard a trash entry at a client's request.
+
+    This may be the only way to finish a deletion if the rename of the data into the trash keeps failing.
 
     Raises:
         NotFound: The project has no such entry.
@@ -298,7 +303,10 @@ def delete(tx: Tx, project: str, id: str, requestor: str) -> None:
 
 
 def discard(tx: Tx, ids: Iterable[str], reason: str, deletion: RecordedReason) -> None:
-    """Have the data of entries deleted by their members. `reason` is for the event, and `deletion` for the log."""
+    """Mark trash entries so that their members delete the data.
+
+    `reason` is for the lifecycle event, and `deletion` is for the log.
+    """
     for id in ids:
         if entry := keeping(tx, id):
             tx.put(TRASH, id, msgspec.structs.replace(entry, deletion=deletion))
@@ -306,7 +314,7 @@ def discard(tx: Tx, ids: Iterable[str], reason: str, deletion: RecordedReason) -
 
 
 def discard_settled(tx: Tx, ids: Iterable[str], reason: str, deletion: RecordedReason) -> None:
-    """Like `discard`, but skip the entries whose restore has begun since the caller chose them."""
+    """Discard trash entries as `discard` does, but skip those whose restore has begun since the caller chose them."""
     discard(tx, [id for id in ids if (entry := tx.get(TRASH, id)) and not entry.in_transit], reason, deletion)
 
 
@@ -351,7 +359,7 @@ def _event(tx: Tx, action: str, id: str, entry: TrashedObject, **context: str) -
 
 
 def plan_room(tx: Tx, grown: Iterable[str]) -> None:
-    """Have `make_room` follow the client's request, for each project whose trash may no longer fit after a transaction.
+    """Schedule `make_room` after the client's request, for each project whose trash may now exceed its limits.
 
     Args:
         grown: The projects to which the transaction adds allocations or records.
@@ -380,7 +388,7 @@ def make_room(tx: Tx, project: str) -> None:
 
 
 def has_bounds(view: View, name: str) -> bool:
-    """Return whether limits or restrictions bound a project's trash."""
+    """Return whether a project's limits or restrictions put a bound on the size of its trash."""
     if (project := find_project(view, name)) is None:
         return False
     return is_restricted(project) or any(key.startswith((limits.DISK, RECORDS.key)) for key in project.config)

@@ -18,10 +18,12 @@ _decompressed = Counter[str]()
 
 
 class Upload:
-    """Counts one incoming file in `directory` until `close`, which is due when it is removed or has a record.
+    """Counts one incoming file in `directory` towards its project's limits.
 
-    All of a project's together must fit into its `limits.disk` and, if the project or the client is restricted, into
-    half of the free space.
+    Call `close` when the file has been removed or has a database record.
+
+    All uploads of a project together must fit into its `limits.disk` and, if the project or the client is restricted,
+    into half of the free space.
     """
 
     def __init__(self, view: View, project: str, directory: Path) -> None:
@@ -56,8 +58,8 @@ class Upload:
 class Decompression:
     """Counts a restricted client's decompressed backup in `directory` until `close`.
 
-    All of a project's together may take half of the free space. They must also fit into its `limits.disk`, unless it
-    allows snapshots, which count towards no limit.
+    All decompressed backups of a project together may take half of the free space. They must also fit into the
+    project's `limits.disk`, unless the project allows snapshots, which count towards no limit.
 
     Attributes:
         has_disk_limit: The project limits its disk space, in total or in some pool.

@@ -180,7 +180,7 @@ class Snapshots:
         """Delete a snapshot.
 
         Args:
-            reason: Why, unless `requestor` has asked for the deletion.
+            reason: Why the snapshot is deleted, unless `requestor` has asked for the deletion.
             due_by: With the reason `Expired`, the Unix time by which the snapshot must have expired.
         """
         is_expiry = isinstance(reason, Expired)

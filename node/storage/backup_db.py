@@ -30,7 +30,7 @@ def check_name(name: str) -> None:
 
 @dataclass(frozen=True)
 class BackupRecords(Generic[B]):
-    """The backups of one type of owner. Methods take the IDs of the owner and of the backup.
+    """The backup records of one type of owner: instances or custom volumes. Methods take owner and backup IDs.
 
     Attributes:
         get_owner: Returns an owner's record, or raises NodeError if it cannot get a backup now.

@@ -25,12 +25,12 @@ logger = structlog.get_logger(__name__)
 
 @dataclass(frozen=True)
 class Replaced:
-    """The database records a successor of this replica, and that successor is on disk."""
+    """Deletion reason: the database records a successor of this replica, and that successor is on disk."""
 
 
 @dataclass(frozen=True)
 class Retired:
-    """Another copy holds everything. Only `Retirement.retire` creates this reason, once it has the proof.
+    """Deletion reason: another copy holds all of the data. Only `Retirement.retire` creates it, after checking that.
 
     Attributes:
         holders: The names of the members that have confirmed the other copies.
@@ -76,7 +76,7 @@ async def delete_volumes(driver: Driver, volumes: Sequence[Volume], reason: Reas
 async def prune_replicas(
     replicas: Replicas, set_name: str, kept: Collection[str], reason: Reason, volume: Volume | None = None
 ) -> None:
-    """Delete the read-only copies of a set, except those whose names are in `kept`. The log names their `volume`."""
+    """Delete the read-only copies in the replica set `set_name`, except those in `kept`. `volume` is for the log."""
     if not isinstance(reason, Scratch | Replaced) and set_name in await replicas.sets():
         _log(reason, "a replica", set=set_name, volume=str(volume or "unknown"))
     await replicas.prune(set_name, kept)
@@ -121,7 +121,9 @@ async def prune_repository(repository: Repository) -> None:
 
 @contextmanager
 def retried(jobs: WorkQueue, kind: JobKind, id: str, finish: Work) -> Iterator[None]:
-    """If the block's deletion fails, raise its error, and have `finish(id)` run in the background until it succeeds.
+    """Retry a failed deletion in the background.
+
+    If the block fails, its error is raised, and `finish(id)` runs in the background until it succeeds.
 
     The caller holds the object's lock. `finish` takes that lock, and deletes what the records then still call for.
     """

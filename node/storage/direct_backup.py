@@ -46,12 +46,12 @@ class DirectBackup:
             self._failure = None
 
     def discard(self) -> None:
-        """Fail the reader of a backup that will not be `run`."""
+        """Make `read` fail, because this backup is not going to be run."""
         self._failure = NodeError("The backup was cancelled while it waited for other operations")
         self._sender.close()
 
     async def read(self) -> bytes:
-        """Return the next block, or b"" after the complete tarball. Raises what has failed the backup."""
+        """Return the next block, or b"" after the complete tarball. If the backup has failed, raise its error."""
         try:
             return await self._receiver.receive()
         except trio.EndOfChannel:

@@ -47,7 +47,7 @@ class DiskLimit:
             )
 
     async def check_fits(self, volume: Volume, size: int, name: str) -> None:
-        """Raise Forbidden if a volume or snapshot takes more than `size`, which instance or volume `name` has."""
+        """Raise Forbidden if a volume or snapshot takes more than `size`, the size of the instance or volume `name`."""
         if self.key and size and await self._driver.exceeds(volume, size):
             raise self._too_large(size, name)
 
@@ -73,7 +73,7 @@ class DiskLimit:
             await self._driver.set_quota(volume, 0)
 
     def bounded(self, image: ImageContent, volume: Volume, size: int) -> ImageContent:
-        """Return an image that is unpacked into `volume` within the bound of `filling`."""
+        """Wrap an image so that unpacking it into `volume` is limited in the same way as by `filling`."""
 
         async def unpack(path: Path) -> None:
             async with self.filling(volume, size):

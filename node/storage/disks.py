@@ -133,9 +133,10 @@ def _volume_names(devices: Mapping[str, Mapping[str, str]]) -> set[tuple[str, st
 
 
 def other_users(view: View, instance: Expanded, volume: str) -> list[Expanded]:
-    """Return the instances apart from `instance` that a custom volume, given by ID, ties to `instance`.
+    """Return the other instances that are tied to `instance` because they share the custom volume with the ID `volume`.
 
-    Within a project, a one-off is tied to nothing, because it ends before the volume leaves its member.
+    Within a project, a one-off container (`compose run`) is tied to nothing, because it ends before the volume leaves
+    its member.
     """
 
     def is_tied(user: Expanded) -> bool:
@@ -147,13 +148,13 @@ def other_users(view: View, instance: Expanded, volume: str) -> list[Expanded]:
 def reattached(
     view: View, instance: Expanded, devices: Mapping[str, Mapping[str, str]], ids: Mapping[str, str]
 ) -> dict[str, dict[str, str]]:
-    """Return devices that an instance had earlier, with each disk on its volume's present name.
+    """Return an instance's earlier devices, with each disk updated to the present name of its volume.
 
     Args:
-        ids: The IDs of the volumes that they attached then, by device name.
+        ids: The IDs of the volumes that the devices attached at that time, by device name.
 
     Raises:
-        Invalid: A volume is gone, and its name now belongs to one that serves another instance.
+        Invalid: A volume is gone, and its name now belongs to a volume that serves another instance.
     """
     present = of_instance(view, instance)
     result = {name: dict(device) for name, device in devices.items()}

@@ -21,7 +21,7 @@ _SLOW_INTERVAL = 60.0
 
 
 def is_news(reported: Space | None, space: Space) -> bool:
-    """Return whether a pool's space differs enough from its last report to be sent again."""
+    """Return whether a pool's free space has changed enough since its last report to be reported again."""
     if reported is None or _levels(reported) != _levels(space):
         return True
     return abs(space.free - reported.free) > space.reserve * _TOLERANCE

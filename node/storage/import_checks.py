@@ -16,7 +16,7 @@ async def trust_checkpoint(state: Path) -> None:
 
 
 async def validate_trusted(path: Path, snapshot: str) -> None:
-    """Validate and sync a pass from this cluster, keeping its checkpoint."""
+    """Validate and sync files that were received from this cluster, keeping their checkpoint."""
     await validate_volume(path, trust_checkpoint, VIRTUAL_MACHINE if vm_volumes.is_vm_volume(path) else CONTAINER)
 
 

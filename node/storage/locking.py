@@ -42,7 +42,7 @@ async def locked(
 def hold(node: Node, id: str, action: Action, kind: VolumeKind = "custom") -> AbstractAsyncContextManager[None]:
     """Return a volume's lock without any check, for work that `locked` would refuse.
 
-    That is the creation of a volume, the cleanup after its deletion, and its change of owner in a shared pool.
+    Such work is the creation of a volume, the cleanup after its deletion, and its change of owner in a shared pool.
     """
     if kind == "image":  # It has a later rank, because an image is unpacked while custom volumes are locked.
         return node.locks.hold_named(f"image-volume:{id}", action)

@@ -249,8 +249,9 @@ class Storage(Pools):
     def uses_image_volume(self, pool: str, project: str, fingerprint: str) -> bool:
         """Return whether a project's instances are cloned from an image's volume, instead of unpacking the image.
 
-        That volume has no size and counts towards no limit. A project with a disk limit can therefore use it only for
-        an image that was added to a project without one. Any client can cause an image to be cached.
+        The image's volume has no size and counts towards no limit. A project with a disk limit can therefore use that
+        volume only for an image that was added to a project without a disk limit. Any client can cause an image to be
+        cached.
         """
         view = self._node.store.view()
         owners = [

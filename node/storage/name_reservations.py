@@ -55,7 +55,7 @@ def release(tx: Tx, pool_id: str, id: str) -> None:
 
 
 def is_reserved(view: View, name: str) -> bool:
-    """Return whether the volume name in the on-host name PROJECT_NAME is reserved for a rename."""
+    """Return whether a volume name, given in its on-host form PROJECT_NAME, is reserved for a rename."""
     reservations = view.all(NAMES, names_group(_RESERVED_NAME_BY_ID))
     return any(reservation.id == name.partition("_")[2] for _id, reservation in reservations)
 

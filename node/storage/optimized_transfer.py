@@ -52,7 +52,10 @@ class OptimizedTransfer:
         self._scratch = node.directory / "streams"
 
     def format_of(self, pool: str, name: str = "") -> StreamFormat:
-        """Return the stream format `name` for a pool. The default is its own, which requires `supports_backup`."""
+        """Return the stream format `name` for a pool.
+
+        The default is the pool's own format, which exists only if `supports_backup` is true.
+        """
         driver = self._pools.driver(pool)
         return STREAM_FORMATS[name or driver.stream_format](driver, self._scratch, partial(copy, driver))
 

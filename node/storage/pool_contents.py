@@ -51,7 +51,9 @@ def describe(members: Members, member: int, pool: str) -> str | None:
 
 
 def categorize(volume: Volume, recorded: Set[Volume], trashed: Set[Volume]) -> Category:
-    """Return the category of a volume in a pool. Snapshots in the trash or of diverged data belong to those.
+    """Return the category under which a volume's space is reported.
+
+    Snapshots of trash entries count as trash, and snapshots of diverged data count as diverged data.
 
     Args:
         recorded: The volumes of instances, custom volumes and their snapshots. Diverged data keeps its name when it is
@@ -71,7 +73,7 @@ def categorize(volume: Volume, recorded: Set[Volume], trashed: Set[Volume]) -> C
 
 
 def summarize(sizes: Mapping[Category, int], used: int) -> dict[str, int]:
-    """Return the bytes by the name of each category that has any, largest first. The rest of `used` is `other`."""
+    """Return the bytes of each nonempty category by name, largest first. The rest of `used` is reported as `other`."""
     known: dict[Category, int] = {category: size for category, size in sizes.items() if category is not Category.OTHER}
     ordered = sorted(known.items(), key=lambda item: -item[1])
     ordered.append((Category.OTHER, used - sum(known.values())))
@@ -95,7 +97,7 @@ class Attempt:
     duration: float = 0.0
 
     def is_outdated(self, resources: Resources, trashed: Set[Volume], now: float) -> bool:
-        """Return whether the pool has changed enough, and has rested long enough, to be measured again."""
+        """Return whether the pool has changed enough, and enough time has passed, to measure it again."""
         change = abs(resources.used - self.used)
         if change >= resources.total * _LARGE_CHANGE or trashed != self.trashed:
             return now - self.ended_at >= min(self.duration * _REST_FACTOR, _INTERVAL)
@@ -117,7 +119,7 @@ class PoolContents:
         self.wakeup = Wakeup()
 
     def describe(self, pool: str) -> str | None:
-        """Like the function `describe`, for a pool of this member."""
+        """Say what takes the space in a pool of this member, as the function `describe` does."""
         return describe(self._node.members, self._node.member, pool)
 
     async def check(self) -> None:

@@ -72,7 +72,9 @@ class Pools(ResourceReconciler[Pool]):
 
     @contextmanager
     def using(self, name: str, work: str) -> Iterator[None]:
-        """Have a pool's deletion interrupt and await the block, which uses temporary volumes that have no record.
+        """Register a block that uses temporary volumes in a pool, which have no database record.
+
+        A deletion of the pool interrupts the block, and waits for it to end.
 
         Args:
             work: Begins the error message, such as "The backup".

@@ -57,7 +57,7 @@ def write(path: Path, text: bytes) -> None:
 def encode_description(
     pool: Pool, volume: Volume, snapshot: VolumeSnapshot | None, fits: Callable[[bytes], bool] = lambda _text: True
 ) -> bytes:
-    """Return the description of a custom volume or of its snapshot, without free text if it would not fit otherwise."""
+    """Return the recovery description of a custom volume or its snapshot. Free text is left out if it does not fit."""
     if snapshot:  # Only the identity of its volume matters, so that changing the volume does not rewrite all of them.
         volume = msgspec.structs.replace(volume, description="", config={})
     text = volume_backup_format.encode(pool, volume, [snapshot] if snapshot else [])

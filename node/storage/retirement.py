@@ -1,8 +1,9 @@
 """Prove that a volume's original is safe, before another copy of the volume is deleted in its favour.
 
-The original is the copy on the member and in the pool that the volume's record names. A root volume has its instance's
-ID and record. An original is never retired, and a transaction that retires another copy conflicts with any change of
-the original's place. So two members cannot each delete their copy because the other has one.
+To retire a copy means to delete it because the original has all of its data. The original is the copy on the member and
+in the pool that the volume's record names. A root volume has its instance's ID and record. An original is never
+retired, and a transaction that retires another copy conflicts with any change of the original's place. So two members
+cannot each delete their copy because the other has one.
 """
 
 from collections.abc import Callable, Collection
@@ -70,28 +71,29 @@ def _originals(view: View, ids: Collection[str]) -> list[Original]:
 
 
 class Retirement:
-    """Before a member deletes a copy of a volume, has the member with the original confirm that the original exists."""
+    """Asks the member with a volume's original to confirm that it exists, before this member deletes another copy."""
 
     def __init__(self, node: Node, pools: Pools) -> None:
         self._node = node
         self._pools = pools
 
     async def retire(self, ids: Collection[str], record: Callable[[Tx], None], request: str) -> Retired:
-        """Obtain the reason for deleting this member's other copies of some volumes.
+        """Confirm that the originals of some volumes exist, and return the reason for deleting the local copies.
 
         The caller makes sure that its copies are not the originals, and that they have no write which the originals
-        lack. It deletes them right afterwards. After an error or a crash it calls this again, because the holders may
-        have failed meanwhile.
+        lack. It deletes them right afterwards. After an error or a crash it calls this again, because the members with
+        the originals may have failed meanwhile.
 
         Args:
             ids: The IDs of instances and custom volumes.
-            record: Records that the copies are retired. It raises if they have found a use.
+            record: Records that the copies are retired. This transaction function raises if the copies are needed
+                again.
             request: Describes that transaction in the history.
 
         Raises:
             NoOriginal: A volume has no record. Keep its copy, unless a user has asked for its deletion.
-            Unavailable: There is no quorum, or a holder has not answered. Try again later.
-            NodeError: A holder lacks its volume.
+            Unavailable: There is no quorum, or a member with an original has not answered. Try again later.
+            NodeError: A member lacks the original that it should have.
         """
         store = self._node.store
         await store.confirm()
@@ -129,7 +131,7 @@ class Retirement:
         response.metadata()
 
     async def confirm(self, volumes: Collection[VolumeRef]) -> None:
-        """Check that this member has volumes in pools that work. A volume is on disk before a record names it.
+        """Check that volumes exist on this member, in pools that work. A volume is on disk before a record names it.
 
         Raises:
             NodeError, DriverError: A volume is missing, or its pool has failed.

@@ -1,8 +1,9 @@
 """Receive the files of a volume and its snapshots, from a local pool, a member, another server or a tarball.
 
-There is one pass per snapshot, oldest first, and a last one for the volume. Each pass updates the same volume, which is
-then validated and cloned. Unchanged files are therefore sent once, and stored once if the pool can clone. Native send
-streams have the same effect between pools of one driver (`optimized_transfer.py` and `native_copy.py`).
+There is one pass per snapshot, oldest first, and a last one for the volume. Each pass updates the same volume, called
+the stage, which is then validated and cloned. Unchanged files are therefore sent once, and stored once if the pool can
+clone. Native send streams have the same effect between pools of one driver (`optimized_transfer.py` and
+`native_copy.py`).
 
 Passes compare contents, because a changed file of a reproducible build can keep its size and time. tar and LXD cannot
 do that, so they fill a temporary volume, from which the changes are copied.
@@ -52,7 +53,7 @@ class Source(Protocol):
 
     @property
     def is_incremental(self) -> bool:
-        """Whether a pass can update earlier files. Otherwise, each pass gets an empty stage."""
+        """Whether a pass can update the files of the previous pass. Otherwise, each pass starts empty."""
 
     async def transfer(self, stage: Stage, snapshot: str) -> None:
         """Update the stage to the files of a snapshot, or of the volume if `snapshot` is ""."""
@@ -67,8 +68,8 @@ class Receiver:
     """Creates volumes in the pool `driver` from a source. Methods raise DriverError, or what the source raises.
 
     Attributes:
-        sizes: For the passes that get a new quota, by snapshot name or "", the bytes that they may bring, or 0 for any
-            amount. The caller sets the volume's final quota.
+        sizes: For each pass that gets a new quota, the bytes that the pass may transfer, or 0 for no limit. The keys
+            are snapshot names, and "" for the volume itself. The caller sets the volume's final quota.
     """
 
     driver: Driver
@@ -209,7 +210,7 @@ class TarballSource:
 
 
 async def keep_disk_attribute(driver: Driver, present: Volume, staged: Volume) -> None:
-    """Have btrfs write a staged disk in the same way as the one that it replaces. After a failure, discard `staged`."""
+    """Give a staged disk the btrfs copy-on-write setting of the disk that it replaces. On failure, discard `staged`."""
     try:
         async with driver.mounted(present) as path:
             await block_volume_files.current_size(path)  # It must exist.
@@ -283,7 +284,7 @@ async def _copy_files(
 
 
 def has_fixed_sizes(driver: Driver) -> bool:
-    """Return whether a pool's volumes are devices. A pass over earlier files can overflow one, even in place.
+    """Return whether a pool's volumes are block devices, which a pass can overflow even if it updates files in place.
 
     Only a local pass can then be repeated, so an instance from another host passes through a temporary volume.
     """
@@ -293,8 +294,8 @@ def has_fixed_sizes(driver: Driver) -> bool:
 def updates_in_place(driver: Driver) -> bool:
     """Return whether passes into a pool must overwrite a changed file, instead of writing a new one next to it.
 
-    A block device may have no room for both, and ZFS would count both towards the quota. Not on btrfs, which counts a
-    partly overwritten extent in full.
+    A block device may have no room for both, and ZFS would count both towards the quota. Files are not overwritten on
+    btrfs, because it counts a partly overwritten extent in full.
     """
     return has_fixed_sizes(driver) or driver.capabilities.restore_deletes_newer
 

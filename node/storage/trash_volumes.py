@@ -24,7 +24,7 @@ from lxdnode.node.storage.volume_snapshots import SHIFTS, ShiftIntent
 from lxdnode.node.store.tables import Tx
 
 TABLES = (TRASH.name, PROJECTS.name, POOLS.name)
-"""The tables whose changes can make an entry due."""
+"""The tables whose changes can make a trash entry due for deletion."""
 _LONGEST_WAIT = 3600.0
 """Seconds between two checks while there are entries. The wait does not follow changes of the wall clock."""
 
@@ -68,7 +68,10 @@ class TrashVolumes:
             raise NodeError(f'Cannot restore "{entry.name}": its data is missing from {driver.location(volume)}')
 
     async def move_out(self, id: str, entry: TrashedObject, name: str) -> None:
-        """Rename an entry's volumes for its locked, pending object, whose name on the host is `name`."""
+        """Rename a trash entry's volumes back to the on-host name `name`.
+
+        The object that is being restored must be locked and in the phase `pending`.
+        """
         await self._node.watermark.advance()
         view = self._node.store.view()
         driver = self._pools.driver(trash.pool_name(view, entry))
@@ -84,9 +87,10 @@ class TrashVolumes:
                 await driver.rename_volume(stored, live.name)
 
     async def wait_for_deletions(self, project: str) -> None:
-        """Delete the due entries of a project with limits, before another object of it goes to the trash.
+        """Delete the due trash entries of a project with limits, before another of its objects goes to the trash.
 
-        A client could otherwise fill the trash faster than the task deletes from it. Failures are left to the task.
+        A client could otherwise fill the trash faster than the background task empties it. Failed deletions are left to
+        that task.
         """
         view = self._node.store.view()
         async for id, entry in Sliced(trash.in_project(view, project) if trash.has_bounds(view, project) else ()):

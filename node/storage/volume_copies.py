@@ -163,7 +163,7 @@ class VolumeCopies:
         leaves exactly one volume.
 
         Raises:
-            Superseded: It no longer has `old_name`, by which it was requested.
+            Superseded: The volume no longer has `old_name`, by which it was requested.
         """
         view = self._node.store.view()
         # Also before the lock, which aborts a backup of the volume.

@@ -146,7 +146,7 @@ class VolumeSnapshots:
             yield self._find(id)
 
     async def prepare_locked(self, ids: Iterable[str], action: Action, *, consistent: bool = True) -> None:
-        """Do what `locked` does before its block, for volumes that the caller has locked with `Locks.hold_together`."""
+        """Prepare volumes for work on their files as `locked` does, after the caller has used `Locks.hold_together`."""
         for id in ids:
             volumes_db.check_not_reserved(self._find(id)[1])
             if action is not Action.REPLICATE and is_volume_handed_over(self._node.store.view(), id):

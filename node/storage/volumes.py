@@ -269,7 +269,7 @@ class Volumes:
         """Rename a custom volume on this member.
 
         Raises:
-            Superseded: It no longer has `old_name`, by which it was requested.
+            Superseded: The volume no longer has `old_name`, by which it was requested.
         """
         # Recovering an intent record from a previous daemon process requires an up-to-date database.
         await self._node.wait_until_ready()

@@ -378,7 +378,10 @@ def switch_to_copy(tx: Tx, pool: tuple[str, Pool], id: str, new_pool: str, new_i
 
 
 def replace_by_copy(tx: Tx, id: str, copy: str) -> None:
-    """On the target of a move between members, mark an unused volume for deletion in favour of the ID `copy`."""
+    """Mark an unused volume for deletion, because the volume with the ID `copy` replaces it.
+
+    Call this on the target of a move between members.
+    """
     phases.act_as(tx, id, phases.Role.COPY_HOLDER)
     mark_deleting(tx, tx.get_by_name(POOLS, locate(tx, id)[0]), id, Moved(copy))
 
@@ -445,7 +448,8 @@ def mark_deleting(
     """Mark a volume as being deleted, before its data is removed.
 
     Args:
-        despite_profiles: This undoes its creation, so the profiles that name it did so before it existed.
+        despite_profiles: Delete the volume even if profiles name it. Use this to undo the volume's creation, since
+            those profiles named the volume before it existed.
 
     Raises:
         Invalid: Instances or profiles still use the volume.
@@ -483,7 +487,10 @@ def _has_successor(view: View, id: str, successor: str) -> bool:
 
 
 def drop_with_member(tx: Tx, pool_id: str, id: str, snapshots: Collection[str]) -> None:
-    """Delete some snapshot records of a removed member's volume, and with the last of them the volume's own records."""
+    """Delete a batch of the snapshot records of a removed member's volume.
+
+    The last batch also deletes the volume's own records.
+    """
     _keep_with_replicas(tx, id, get(tx, pool_id, id))
     for snapshot in snapshots:
         tx.delete(VOLUME_SNAPSHOTS, snapshot, id)

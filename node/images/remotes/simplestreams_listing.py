@@ -1,4 +1,7 @@
-"""The images of a simplestreams server in a compact form, and the messages of the process that produces it."""
+"""The images of a simplestreams server in a compact form, and the messages of the process that produces it.
+
+That process is called the reader (`simplestreams_reader.py`).
+"""
 
 import struct
 import zlib
@@ -14,7 +17,10 @@ from lxdnode.node.images.remotes.offered import OfferedImage
 MAX_LISTING_SIZE = 64 << 20
 """Maximum bytes of memory for one server's listing. Lists of 200 MB in Ubuntu's format need about 20 MB."""
 LENGTH = struct.Struct("!I")
-"""The prefix of each message from the reader, and of each piece of a file to it. An empty piece ends a file."""
+"""The length prefix of each message from the reader, and of each piece of a file that is sent to the reader.
+
+An empty piece ends a file.
+"""
 TOO_LARGE = "it lists more than can be kept in memory. Use a server or a mirror with fewer images"
 
 
@@ -47,7 +53,7 @@ class Build(msgspec.Struct, array_like=True):
 
 
 class Block(msgspec.Struct, array_like=True):
-    """Some builds, compressed. `fingerprints` has theirs in the same order, each after a space."""
+    """A compressed batch of builds. `fingerprints` lists their fingerprints in the same order, each after a space."""
 
     fingerprints: str
     compressed: bytes
