@@ -21,7 +21,7 @@ def address() -> None:
 @directory_option
 @format_option
 def list_addresses(directory: str | None, style: str) -> None:
-    """List the fixed addresses, the members that hold them, and whether they would fail over."""
+    """List the fixed addresses, the member that has each address, and whether the address would fail over."""
     show(Client(state_directory(directory)).request("GET", ADDRESSES), _COLUMNS, style)
 
 

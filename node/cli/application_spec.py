@@ -35,13 +35,16 @@ class Port:
     serves_ipv6: bool = False
 
     def is_for(self, fixed_address: str) -> bool:
-        """Return whether the port goes on a fixed address. A port that names another address is not meant for all."""
+        """Return whether the port is to be published on `fixed_address`. False if it names another address."""
         return bool(fixed_address) and self.address in ("", "0.0.0.0", "::", fixed_address)
 
 
 @dataclass(frozen=True)
 class Volume:
-    """The custom volume `name`, or a `subpath` of it, at `path`. With `copy`, the image fills it if it is empty."""
+    """A mount of the custom volume `name`, or of its `subpath`, at `path`.
+
+    With `copy`, an empty volume is filled with the files that the image has at `path`.
+    """
 
     pool: str
     name: str
@@ -69,7 +72,9 @@ class Tmpfs:
 
 
 def devices(ports: Iterable[Port] = (), mounts: Iterable[Volume | Tmpfs] = ()) -> Devices:
-    """Return the proxy and disk devices by name. A name depends only on what is published, or on the path.
+    """Return the proxy devices for `ports` and the disk devices for `mounts`, by device name.
+
+    The name of a device depends only on the published port, or on the path of the mount.
 
     Raises:
         ValueError: A port or path is invalid, or is given twice. The message is for the user.
@@ -82,7 +87,7 @@ def devices(ports: Iterable[Port] = (), mounts: Iterable[Volume | Tmpfs] = ()) -
 
 
 def config(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the instance keys for variables."""
+    """Return the instance configuration keys that set these environment variables."""
     keys = {f"environment.{name}": value for name, value in environment.items() if value}
     empty = sorted(name for name, value in environment.items() if not value)
     if empty:  # The API takes an empty value for the removal of a key.

@@ -54,7 +54,9 @@ def entitlements(directory: str | None, style: str) -> None:
 @click.argument("who")
 @click.argument("role")
 def grant(directory: str | None, project: str | None, instance: str | None, who: str, role: str) -> None:
-    """Grant one of `auth roles` to a person, a certificate or provider-group/NAME.
+    """Grant ROLE to a person, a certificate or provider-group/NAME.
+
+    `lxd-node auth roles` lists the roles. For example:
 
     \b
     lxd-node auth grant alice@example.com admin
@@ -93,7 +95,10 @@ def _change_role(directory: str | None, url: str, who: str, role: dict[str, str]
 @directory_option
 @format_option
 def list_grants(directory: str | None, style: str) -> None:
-    """List who has which common role. For certificates with access of their own, see `lxc config trust list`."""
+    """List who has which common role.
+
+    A certificate can also have access without a role. To see that access, run `lxc config trust list`.
+    """
     rows = Client(state_directory(directory)).request("GET", _GRANTS)
     for row in rows:
         row["who"] = arguments.shorten(row["identity"]) if row["identity"] else f"provider-group/{row['name']}"
@@ -107,9 +112,10 @@ def list_grants(directory: str | None, style: str) -> None:
 @click.argument("who", metavar="IDENTITY")
 @click.argument("entitlement")
 def explain(directory: str | None, project: str | None, instance: str | None, who: str, entitlement: str) -> int:
-    """Say why an identity has or lacks one of `auth entitlements`, such as can_exec.
+    """Explain why an identity has or lacks an entitlement, such as can_exec.
 
-    The exit code is 0 if it is allowed, and 3 if it is denied.
+    `lxd-node auth entitlements` lists the entitlements. The exit code is 0 if the identity has the entitlement, and 3
+    if it does not.
     """
     client = Client(state_directory(directory))
     url = arguments.permission(entitlement, project, instance)["url"]
@@ -131,9 +137,10 @@ def explain(directory: str | None, project: str | None, instance: str | None, wh
 def invite(
     directory: str | None, project: str | None, instance: str | None, address: str | None, who: str, role: str
 ) -> None:
-    """Invite a person to an account with one of `auth roles`.
+    """Invite a person to an account that has ROLE.
 
-    The link that this prints lets the person set a password and a second factor for the web UI.
+    The command prints a link, with which the person sets a password and a second factor for the web UI.
+    `lxd-node auth roles` lists the roles.
     """
     client = Client(state_directory(directory))
     ui.invite(client, ui.site_of(client, address), {"name": who, "role": role} | arguments.scope(project, instance))
@@ -158,7 +165,7 @@ def reset(directory: str | None, address: str | None, yes: bool, who: str) -> No
 @directory_option
 @click.argument("who", metavar="IDENTITY")
 def block(directory: str | None, who: str) -> None:
-    """Lock an identity out, whatever its groups are, and close its terminals and event streams."""
+    """Lock an identity out, regardless of its groups, and close its terminals and event streams."""
     client = Client(state_directory(directory))
     client.request("PATCH", identity_url(client, who), {"blocked": True})
 
@@ -210,7 +217,10 @@ def create(directory: str | None, groups: tuple[str, ...], name: str, certificat
 @click.argument("who", metavar="IDENTITY")
 @yes_option
 def delete(directory: str | None, who: str, yes: bool) -> None:
-    """Delete an identity. A user of single sign-on can log in again: to prevent that, use `auth block`."""
+    """Delete an identity.
+
+    A deleted user of single sign-on can simply log in again. To keep such a user out, use `lxd-node auth block`.
+    """
     client = Client(state_directory(directory))
     url = identity_url(client, who)
     found = client.request("GET", url)

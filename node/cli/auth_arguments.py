@@ -24,7 +24,7 @@ def object_url(collection: str, name: str) -> str:
 
 
 def scope(project: str | None, instance: str | None) -> dict[str, str]:
-    """Return the `project` and `instance` that the options of those names select, each "" if there is none."""
+    """Return the values of --project and --instance under the keys `project` and `instance`, with "" for no value."""
     if "" in (project, instance):  # An unset shell variable must not widen a grant.
         raise click.UsageError("--project and --instance cannot be empty: give a name, or leave the option out")
     return {"project": project or (current_project() if instance else ""), "instance": instance or ""}

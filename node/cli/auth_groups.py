@@ -24,7 +24,7 @@ def group() -> None:
 @directory_option
 @format_option
 def list_groups(directory: str | None, style: str) -> None:
-    """List the groups, with their permissions and the provider's groups that map to them."""
+    """List the groups with their permissions, and the groups of the identity provider that are mapped to them."""
     rows = Client(state_directory(directory)).request("GET", f"{_GROUPS}?recursion=1")
     for row in rows:
         row["allows"] = [_describe(permission) for permission in row["permissions"]]
@@ -74,7 +74,7 @@ def delete(directory: str | None, name: str, yes: bool) -> None:
 @click.argument("name", metavar="GROUP")
 @click.argument("entitlement")
 def allow(directory: str | None, project: str | None, instance: str | None, name: str, entitlement: str) -> None:
-    """Add one of `auth entitlements` to a group."""
+    """Give the group NAME an entitlement. `lxd-node auth entitlements` lists the entitlements."""
     permission = arguments.permission(entitlement, project, instance)
     Client(state_directory(directory)).request("PATCH", object_url(_GROUPS, name), {"permissions": [permission]})
     echo(f'Group "{name}" now has {_describe(permission)}')
@@ -105,7 +105,7 @@ def disallow(directory: str | None, project: str | None, instance: str | None, n
 @click.argument("name", metavar="GROUP")
 @click.argument("who")
 def add(directory: str | None, name: str, who: str) -> None:
-    """Put an identity in a group, or map provider-group/NAME to it."""
+    """Add an identity, or everyone in provider-group/NAME, to a group."""
     client = Client(state_directory(directory))
     url = _member_url(client, who)
     mapped = arguments.provider_group(who)

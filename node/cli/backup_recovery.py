@@ -72,9 +72,12 @@ def recover(
 ) -> None:
     """Recover a whole cluster from the repository at LOCATION, on a newly installed server.
 
-    It shows a plan, and then restores the configuration and the workloads. Nothing is started and the repository is not
-    changed until you run it with --old-cluster-is-gone, so a recovery can be rehearsed. After an interruption, run it
-    again: LOCATION is no longer needed once the configuration has been restored.
+    The command shows a plan, and then restores the configuration and the workloads.
+
+    You can rehearse a recovery: until you run the command with --old-cluster-is-gone, it starts nothing and does not
+    change the repository.
+
+    If the recovery is interrupted, run the command again. You can omit LOCATION once the configuration is restored.
     """
     client = Client(state_directory(directory))
     body: dict[str, Any] = {"members": parse_settings(members)}

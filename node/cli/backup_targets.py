@@ -45,21 +45,21 @@ def run_operation(client: Client, what: str, method: str, path: str, body: objec
 
 
 def follow(client: Client, what: str, operation: str) -> Any:
-    """Like `run_operation`, for one that has been started."""
+    """Show the progress of a running operation, and return its metadata. An interrupt cancels the operation."""
     with progress(what) as detail:
         return client.wait(operation, lambda metadata: detail(metadata.get("backup_progress", "")))
 
 
 @dataclass(frozen=True)
 class Login:
-    """The options with which a repository's server is reached. No secret is an argument."""
+    """The options for logging in to the server of a backup repository. Secrets are never command-line arguments."""
 
     ssh_identity: Path | None
     ssh_host_key: str | None
     ca_file: Path | None
 
     def fields(self, location: str, *, is_new: bool = True) -> dict[str, dict[str, str]]:
-        """Return the `config` and `credentials` of a request. What a new target needs is prompted for."""
+        """Return the `config` and `credentials` of an API request, prompting for what a new target needs."""
         kind = location.partition(":")[0]
         variables = _VARIABLES.get(kind, {})
         credentials = {name: os.environ[variable] for name, variable in variables.items() if os.environ.get(variable)}
@@ -147,7 +147,7 @@ def _url(name: str) -> str:
 
 @click.group()
 def target() -> None:
-    """Manage the repositories that receive the backups."""
+    """Manage the backup targets, which are the repositories that store the off-site backups."""
 
 
 @target.command()
@@ -198,7 +198,7 @@ def add(
 @directory_option
 @format_option
 def list_targets(directory: str | None, style: str) -> None:
-    """List the targets."""
+    """List the backup targets."""
     rows = Client(state_directory(directory)).request("GET", f"{_TARGETS}?recursion=1")
     rows = [row | {"problem": row["damage"] or row["error"]} for row in rows]
     show(rows, ("name", "location", "verified_at", "pruned_at", "problem"), style)
@@ -209,7 +209,7 @@ def list_targets(directory: str | None, style: str) -> None:
 @object_format_option
 @click.argument("name")
 def show_target(directory: str | None, style: str, name: str) -> None:
-    """Show the target NAME, without its key and credentials."""
+    """Show the backup target NAME, without its key and credentials."""
     show_object(Client(state_directory(directory)).request("GET", _url(name)), style)
 
 
@@ -232,7 +232,7 @@ def set_target(
     name: str,
     settings: tuple[str, ...],
 ) -> None:
-    """Change the target NAME. An empty VALUE restores the default."""
+    """Change the backup target NAME. An empty VALUE restores the default."""
     client = Client(state_directory(directory))
     current = client.request("GET", _url(name))["location"]
     fields = login.fields(location or current if credentials else "", is_new=False)
@@ -248,7 +248,7 @@ def set_target(
 @yes_option
 @click.argument("name")
 def remove(directory: str | None, yes: bool, name: str) -> None:
-    """Remove the target NAME and forget its key. The backups stay in the repository."""
+    """Remove the backup target NAME and forget its key. The backups stay in the repository."""
     client = Client(state_directory(directory))
     location = client.request("GET", _url(name))["location"]
     effect = f"The backups in {location} can then be read only with your copy of the key"

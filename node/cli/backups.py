@@ -59,9 +59,9 @@ def _whole_label(row: dict[str, Any]) -> str:
 @format_option
 @_some_project
 def status(directory: str | None, style: str, project: str | None) -> None:
-    """Show whether each object has a recent backup, and name the data that no backup covers.
+    """Show whether each object has a recent backup, and list the data that no backup covers.
 
-    The exit code is 1 if an object has no recent backup and has not opted out.
+    The exit code is 1 if an object has no recent backup, unless that object has opted out of backups.
     """
     rows = Client(state_directory(directory)).request("GET", f"/1.0/backup-status?{urlencode(_scope(project))}")
     rows = rows["subjects"]
@@ -89,10 +89,12 @@ def status(directory: str | None, style: str, project: str | None) -> None:
 @click.option("--target", "member", default="", help="The member that has the named volumes.")
 @click.argument("names", nargs=-1)
 def run(directory: str | None, project: str | None, destination: str, member: str, names: tuple[str, ...]) -> None:
-    """Back up everything that has not opted out now, or only NAMES.
+    """Back up NAMES now, or everything that has not opted out of backups.
 
-    A name is that of a stack or an instance, POOL/VOLUME, or `configuration`. The instances of a stack, and instances
-    that share a volume, are backed up together. NAMES are in the current project of lxc, unless --project is given.
+    Each name is a stack, an instance, POOL/VOLUME, or `configuration`. Names are looked up in the current project,
+    unless you give --project.
+
+    The instances of a stack are backed up together, and so are instances that share a volume.
     """
     client = Client(state_directory(directory))
     if names:
@@ -194,7 +196,10 @@ def _list(client: Client, project: str | None, name: str) -> list[dict[str, Any]
 @_some_project
 @click.argument("name", default="")
 def list_backups(directory: str | None, style: str, project: str | None, name: str) -> None:
-    """List the backups, newest first, or only those of NAME: a stack, an instance, an image or [POOL/]VOLUME."""
+    """List the backups, newest first.
+
+    With NAME, list only the backups of that stack, instance, image or [POOL/]VOLUME.
+    """
     rows = _list(Client(state_directory(directory)), None, name)
     rows = [row for row in rows if project in (None, row["project"])]  # The project may no longer exist.
     if style == "table":
@@ -344,10 +349,13 @@ def restore(
     yes: bool,
     name: str,
 ) -> None:
-    """Restore the stack or instance NAME with its volumes, a volume given as POOL/VOLUME, or an image.
+    """Restore a stack, an instance, a volume or an image from a backup.
 
-    It shows its plan first. On a terminal, it asks before it overwrites or shares anything. A stack gets its networks
-    and its address back, and is started. Nothing else is started.
+    Write the NAME of a volume as POOL/VOLUME. A stack or an instance is restored with its volumes.
+
+    The command shows its plan first. On a terminal, it asks before it overwrites or shares anything.
+
+    A restored stack gets its networks and its fixed address back, and is started. Nothing else is started.
     """
     client = Client(state_directory(directory))
     row, volume = _choose(client, project, name, id, source, member, only_stack=only_stack)
@@ -429,9 +437,10 @@ def test(
     name: str,
     command: tuple[str, ...],
 ) -> None:
-    """Start a restored copy of the instance NAME without a network, run COMMAND in it, and remove it.
+    """Test the backup of the instance NAME by running COMMAND in a restored copy.
 
-    The default COMMAND is the instance's backups.test.command.
+    The copy is started without a network, and is removed afterwards. The default COMMAND is the value of the
+    instance's key backups.test.command.
     """
     client = Client(state_directory(directory))
     row = _choose(client, project, name, id, source)[0]
@@ -456,7 +465,7 @@ def test(
 @yes_option
 @click.argument("id")
 def delete(directory: str | None, yes: bool, id: str) -> None:
-    """Delete the backup with an ID from its target, even if it is the last one of its object."""
+    """Delete the backup ID from its backup target, even if it is the only backup of its object."""
     client = Client(state_directory(directory))
     url = f"{_BACKUPS}/{quote(id, safe='')}"
     row = client.request("GET", url)

@@ -44,11 +44,12 @@ class ApiError(Exception):
 
 @dataclass(frozen=True)
 class Remote:
-    """A remote of `lxc`.
+    """A server that the user has added to the configuration of `lxc`.
 
     Attributes:
         address: `https://HOST:PORT` or `unix://PATH`.
-        certificate: The file with the server's pinned certificate. It is absent if a public authority has signed that.
+        certificate: The file with the server's pinned certificate. The file does not exist if a public certificate
+            authority has signed the server's certificate.
         keys: The directory with client.crt and client.key.
     """
 
@@ -179,7 +180,7 @@ class Client:
         return operation
 
     def update(self, path: str, change: Callable[[Any], object]) -> None:
-        """Replace an object with what `change` makes of it. This fails if someone else changes it in between."""
+        """Read an object, apply `change`, and write it back. Fails if another client changes it meanwhile."""
         current = self._envelope("GET", path, None)
         self._envelope("PUT", path, change(current["metadata"]), {"If-Match": current["etag"]})
 
@@ -350,7 +351,11 @@ class Client:
             time.sleep(0.05)
 
     def wait(self, operation: str, show: Callable[[dict[str, Any]], None] | None = None) -> Any:
-        """Wait for the operation at a URL and return its `metadata`, which `show` gets every second meanwhile."""
+        """Wait for the operation at a URL and return its `metadata`.
+
+        Args:
+            show: Called every second with the current metadata.
+        """
         try:
             while (done := self.request("GET", f"{operation}/wait?timeout={1 if show else -1}"))["status_code"] < 200:
                 if show:

@@ -1,6 +1,7 @@
-"""Give every command its remotes and its completion, or keep it on this host.
+"""Add support for remotes and shell completion to the commands, except for those that must run on this host.
 
-A command gets them by having `directory_option`. Its `Client` then talks to the chosen remote.
+A remote is a server that the user has added to the configuration of `lxc`. Every command with `directory_option` is
+set up here. The `Client` of such a command then talks to the chosen remote.
 """
 
 from collections.abc import Callable
@@ -46,7 +47,7 @@ INSTALL_DAEMON = (
 
 
 def has_daemon() -> bool:
-    """Return whether the extra `daemon` is installed, as opposed to only the client."""
+    """Return whether the package is installed with its extra `daemon`, and not only as a client."""
     return find_spec("pysyncobj") is not None
 
 
@@ -54,7 +55,8 @@ def load(path: str, define: Callable[[], click.Command]) -> click.Command:
     """Return the command or group at `path`, such as `trash list`, ready to run.
 
     Args:
-        define: Returns the command as its module defines it. It is not called if that needs the missing daemon.
+        define: Returns the command as its module defines it. It is not called if the command needs the daemon and only
+            the client is installed.
     """
     if path in HOST_COMMANDS:
         return define() if has_daemon() else _placeholder(path)

@@ -19,7 +19,10 @@ _SAFE_NAME = re.compile(r"[\w.@/:+-]+")
 """Other users choose names, and the shell inserts them into the command line without quotes."""
 
 Source = tuple[str, str]
-"""The path of a collection below /1.0, with the command's parameters in braces, and the field that has the name."""
+"""Where to look up names for completion: an API collection, and the field of its objects that has the name.
+
+The path of the collection is relative to /1.0, and may contain the command's parameters in braces.
+"""
 
 _INSTANCES = ("instances", "name")
 _MEMBERS = ("cluster/members", "server_name")
@@ -82,7 +85,11 @@ def completion(context: click.Context, shell: str) -> None:
 
 
 def add_names(path: str, command: click.Command, prefixed: click.Argument | None, *, follows_default: bool) -> None:
-    """Let the parameters of the command at `path` complete remotes and objects. `prefixed` takes REMOTE:."""
+    """Add the completion of remote and object names to the parameters of the command at `path`.
+
+    Args:
+        prefixed: The argument that accepts the prefix `REMOTE:`, if there is such an argument.
+    """
     sources: dict[str, Source | None] = {}
     for group in sorted(_SOURCES):
         if f" {path} ".startswith(f" {group} ") or not group:

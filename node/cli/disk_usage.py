@@ -18,8 +18,8 @@ from lxdnode.node.cli.output import format_option, show
 def usage(directory: str | None, target: str, style: str, pool: str) -> None:
     """Show what takes the space in POOL, which must be on btrfs or ZFS.
 
-    This also updates the disk usage that is shown for the pool's instances, volumes and trash entries. On btrfs, it
-    can take minutes.
+    The command also updates the disk usage that is shown for the pool's instances, volumes and trash entries. On btrfs,
+    the command can take minutes.
     """
     url = f"/1.0/storage-pools/{quote(pool, safe='')}/usage?target={quote(target, safe='')}"
     rows = Client(state_directory(directory)).request("POST", url)["contents"]

@@ -32,7 +32,8 @@ _RESPONSE_TIMEOUT = 10.0
 def doctor(directory: str | None, target: str | None, style: str, boots_vm: bool, vm_image: str | None) -> int:
     """Check this host and its cluster for problems, and say how to fix them.
 
-    Nothing is repaired. If the daemon is down, the checks that do not need it are still run, which requires root.
+    The command repairs nothing. If the daemon is down, the command still runs the checks that do not need the daemon.
+    In that case, you must run it as root.
 
     The exit code is 0 without findings, 4 if a finding has high severity, 3 for other findings, and 1 if the checks
     could not be run.

@@ -55,12 +55,12 @@ class _Skipped(Exception):
 
 
 class Trial:
-    """One test of a member.
+    """A test of whether one member can boot a virtual machine.
 
     Args:
-        target: The member, or "" for the local one.
+        target: The member, or "" for the local member.
         image: The alias or fingerprint of a local image, or "" to download `ALIAS`.
-        show: Gets the name and the result of each step that has passed.
+        show: Called with the name and the result of each step that has passed.
     """
 
     def __init__(self, client: Client, target: str, image: str, show: Callable[[str, str], None]) -> None:
@@ -78,7 +78,10 @@ class Trial:
         self._report: dict[str, Any] = {"findings": [], "passed": [], "skipped": {}}
 
     def run(self) -> dict[str, Any]:
-        """Run the steps, delete what they have created even after a signal, and return a report like the doctor's."""
+        """Run the test, and return a report in the form that `lxd-node doctor` uses.
+
+        Whatever the test has created is deleted again, even after a signal.
+        """
         for number in _SIGNALS:
             signal.signal(number, signal.default_int_handler)
         try:

@@ -39,10 +39,11 @@ def failover() -> None:
 def list_instances(directory: str | None, style: str) -> None:
     """List the instances with cluster.failover=true, and the age of their replicas in seconds.
 
-    The instances of a stack fail over together. GROUP names any further instances that fail over with an instance,
-    because they share a volume.
+    The instances of a stack fail over together. Instances that share a volume also fail over together, and the column
+    GROUP names them.
 
-    Below the table are the addresses that would not follow their instance to another member, and diverged data.
+    Below the table, the command lists diverged data, and the addresses that would not follow their instance to another
+    member.
     """
     rows = Client(state_directory(directory)).request("GET", "/1.0/cluster/failover")
     cells = [row | endpoint_cells(row) for row in rows] if style in ("table", "csv") else rows
@@ -86,14 +87,13 @@ def replicate(directory: str | None, project: str, name: str) -> None:
 @click.option("--copy", metavar="COPY", default="", help="The copy to start if the instance has no replica.")
 @click.argument("name")
 def force(directory: str | None, project: str, yes: bool, copy: str, name: str) -> None:
-    """Fail over the stack or instance NAME now, after showing how much could be lost.
+    """Fail over the stack or instance NAME now, after showing how much data could be lost.
 
-    An instance fails over with its stack, and with the instances that share its volumes.
+    An instance fails over with its stack, and with the instances that share its volumes. The instance starts on another
+    member as soon as it is certain that the instance has stopped on its current member.
 
-    It starts on another member as soon as it has certainly stopped on its current member.
-
-    If its member is offline and no replica can take over, the older copies that members have are listed, each with the
-    period of its writes. The chosen one is started, and the others are kept as diverged data.
+    If the instance's member is offline and no replica can take over, the command lists the older copies on the members,
+    each with the period of its writes. The copy that you choose is started. The other copies are kept as diverged data.
     """
     client = Client(state_directory(directory))
     statuses = client.request("GET", "/1.0/cluster/failover")
@@ -146,7 +146,7 @@ def _show_copies(copies: list[dict[str, Any]], style: str, *first: str) -> None:
 
 @failover.group()
 def diverged() -> None:
-    """Recover or delete the writes that a failover has left on an instance's old member."""
+    """Recover or delete diverged data: the writes that a failover has left behind on an instance's old member."""
 
 
 @diverged.command("list")
@@ -155,7 +155,7 @@ def diverged() -> None:
 @click.option("--all-projects", is_flag=True, help="List the diverged data of all projects.")
 @format_option
 def list_diverged(directory: str | None, project: str, all_projects: bool, style: str) -> None:
-    """List the diverged data, with its member and the period of the writes that only it holds."""
+    """List the diverged data, with its member and the period of the writes that exist nowhere else."""
     query = "all-projects=true" if all_projects else f"project={quote(project, safe='')}"
     _show_copies(
         Client(state_directory(directory)).request("GET", f"{_DIVERGED}?{query}"), style, "project", "instances"
@@ -169,8 +169,10 @@ def list_diverged(directory: str | None, project: str, all_projects: bool, style
 def open_diverged(directory: str | None, project: str, name: str) -> None:
     """Turn the diverged data NAME into stopped instances, with their snapshots and custom volumes.
 
-    Nothing is started. "lxc file pull" reads the files of a stopped container, including those on its volumes.
-    The new instances get none of the addresses and ports of the live ones. Delete them and their volumes afterwards.
+    Use "lxc file pull" to read the files of a stopped container, including the files on its volumes. When you are done,
+    delete the new instances and their volumes.
+
+    Nothing is started, and the new instances get none of the addresses and ports of the live instances.
     """
     client = Client(state_directory(directory))
     copy = client.request("GET", _diverged_url(project, name))
@@ -190,7 +192,10 @@ def open_diverged(directory: str | None, project: str, name: str) -> None:
 @yes_option
 @click.argument("name")
 def discard_diverged(directory: str | None, project: str, yes: bool, name: str) -> None:
-    """Delete the diverged data NAME permanently. A member that is offline does so when it returns."""
+    """Delete the diverged data NAME permanently.
+
+    If the member that has the data is offline, the data is deleted when that member returns.
+    """
     client = Client(state_directory(directory))
     _show_copies([client.request("GET", _diverged_url(project, name))], "table", "project", "instances")
     confirm(client, "Permanently delete the only copy of these writes?", yes)
@@ -205,10 +210,12 @@ def _diverged_url(project: str, name: str) -> str:
 @failover.command()
 @directory_option
 def drain(directory: str | None) -> None:
-    """Move this member's running protected instances, with all of their data, and its fixed addresses.
+    """Move this member's running protected instances and its fixed addresses to other members.
 
-    Each is shut down, replicated and started again. One that cannot be moved without a loss keeps running here.
-    "systemctl stop lxd-node" does this first.
+    Each instance is shut down, replicated with all of its data, and started again. An instance that cannot be moved
+    without losing data keeps running here.
+
+    "systemctl stop lxd-node" runs this command before it stops the daemon.
     """
     client = Client(state_directory(directory))
     server = client.request("GET", "/1.0")

@@ -83,9 +83,10 @@ def history(
 @click.argument("id")
 @click.pass_obj
 def revert(outer_directory: str | None, /, directory: str | None, id: str) -> None:
-    """Revert the configuration change that has ID in the INDEX column of the history.
+    """Revert the configuration change ID, which you find in the INDEX column of the history.
 
-    Only the values that it changed are set back. This is refused if one of them has changed again.
+    Only the values that this change has set are restored. The command fails if any of those values has changed again
+    since.
     """
     client = Client(state_directory(directory or outer_directory))
     client.request("POST", f"/1.0/history/{quote(id, safe='')}/revert")
@@ -124,9 +125,10 @@ def _with_member_names(row: dict[str, Any], members: dict[str, str]) -> dict[str
 
 
 def format_author(row: dict[str, Any]) -> str:
-    """Return the `author` and `author_name` of an API object for a table. --author accepts the name and the ID.
+    """Format the `author` and `author_name` of an API object for a table. --author accepts the name and the ID.
 
-    Anybody can call a certificate "root", so its name comes with its fingerprint. The names of accounts are unique.
+    The name of a certificate is shown with its fingerprint, because anybody can call a certificate "root". The name of
+    an account is unique, and needs no such addition.
     """
     kind = row["author"].partition(":")[0]
     name = str(row.get("author_name", ""))

@@ -134,10 +134,11 @@ def init(
 ) -> None:
     """Set up a new server.
 
-    Without options, ask about clustering, storage, networking and remote access. The default answers, like
-    --recommended, make a server that can become a cluster with failover. The defaults of --auto do not.
+    Without options, the command asks about clustering, storage, networking and remote access. If you accept the default
+    answers or use --recommended, the server can later become a cluster with failover. The defaults of --auto do not
+    prepare the server for failover.
 
-    A disk is formatted only if you name it and it is blank. If a step of the setup fails, the earlier ones are rolled
+    A disk is formatted only if you name it and it is blank. If a step of the setup fails, the earlier steps are rolled
     back.
     """
     options = _AutoOptions(**given)

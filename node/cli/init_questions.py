@@ -1,6 +1,7 @@
 """The questions of an interactive `lxd-node init`, in the order of `lxd init`. The answers form a preseed.
 
-Without a terminal, a script has the answers for `lxd init`, so it gets no further questions.
+Without a terminal, the answers come from a script that was written for `lxd init`. Only the questions of `lxd init` are
+asked then.
 """
 
 import ipaddress

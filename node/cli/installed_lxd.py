@@ -1,4 +1,4 @@
-"""Keep `lxd-node init` out of the way of an LXD on the same host."""
+"""Keep `lxd-node init` from conflicting with an LXD that is installed on the same host."""
 
 import os
 from collections.abc import Collection

@@ -61,13 +61,13 @@ def with_token(client: Client, text: str, request: dict[str, Any]) -> dict[str, 
 
 
 def choose_disk(client: Client, text: str, given: list[dict[str, str]]) -> list[dict[str, str]]:
-    """Return the `member_config` entries that place the pool of the cluster's root disks on this server.
+    """Return the `member_config` entries that say where this server keeps the pool of the cluster's root disks.
 
     On a terminal, the user chooses a disk or a loop file. Otherwise a preallocated file gets the suggested size.
 
     Args:
         text: A join token.
-        given: The user's own entries. Those for the pool are respected.
+        given: The `member_config` entries from the user. Any entries for that pool take precedence.
     """
     pool = _root_pool(text.strip())
     if not pool or not storage_drivers.fetch(client).get(pool["driver"], {}).get("takes_disk"):
@@ -123,7 +123,7 @@ def _find_member(addresses: list[str], fingerprint: str) -> tuple[str, str]:
 
 
 def own_address(client: Client, member: str) -> str:
-    """Return this server's configured address, or else the one from which it reaches the member at host:port."""
+    """Return this server's configured address, or else the address from which it reaches `member` (host:port)."""
     config = client.request("GET", "/1.0")["config"]
     configured: str = config.get(CLUSTER_ADDRESS) or config.get(ADDRESS, "")
     if configured and not is_wildcard(with_port(configured)):

@@ -1,4 +1,4 @@
-"""The `lxd-node launch` command, which is to an application container what `docker run --detach` is."""
+"""The `lxd-node launch` command, which starts an application container much as `docker run --detach` does."""
 
 import os
 import re
@@ -56,7 +56,7 @@ def parse_volume(text: str, pool: str) -> Volume:
 
 
 def parse_variables(texts: Iterable[str], own: Mapping[str, str]) -> dict[str, str]:
-    """Parse `NAME=VALUE`. A bare `NAME` has its value in the caller's environment `own`, or is left out."""
+    """Parse `NAME=VALUE` arguments. A bare `NAME` takes its value from the environment `own`, or is left out."""
     variables = {}
     for text in texts:
         name, is_given, value = text.partition("=")

@@ -127,7 +127,7 @@ def add_backend(balancer: _Balancer, **fields: str) -> None:
 @_with_balancer
 @click.argument("name")
 def remove_backend(balancer: _Balancer, name: str) -> None:
-    """Remove the backend NAME, which no port may use."""
+    """Remove the backend NAME. A backend cannot be removed while a port uses it."""
     balancer.remove("backends", name=name)
 
 
@@ -142,7 +142,10 @@ def port() -> None:
 @click.argument("listen_port")
 @click.argument("backends")
 def add_port(balancer: _Balancer, protocol: str, listen_port: str, backends: str) -> None:
-    """Spread LISTEN_PORT over the comma-separated BACKENDS. If that entry exists, replace its backends."""
+    """Spread the connections to LISTEN_PORT over the comma-separated BACKENDS.
+
+    If the load balancer already has an entry for LISTEN_PORT, the backends of that entry are replaced.
+    """
     ports = balancer.request("GET")["ports"]
     entry = next((port for port in ports if (port["protocol"], port["listen_port"]) == (protocol, listen_port)), None)
     if entry is None:
@@ -156,5 +159,5 @@ def add_port(balancer: _Balancer, protocol: str, listen_port: str, backends: str
 @click.argument("protocol")
 @click.argument("listen_port")
 def remove_port(balancer: _Balancer, **fields: str) -> None:
-    """Remove the entry for LISTEN_PORT."""
+    """Remove the entry for LISTEN_PORT from a load balancer."""
     balancer.remove("ports", **fields)

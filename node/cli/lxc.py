@@ -33,7 +33,7 @@ SUBCOMMANDS = {
     ),
     "project": tuple("delete edit get info list rename set show switch unset".split()),
 }
-"""What `lxc` adds to the groups that both programs have."""
+"""The subcommands that only `lxc` has, in the command groups that both programs have."""
 
 SERVER_OPTIONS = ("--dir", "--remote", "--project")
 _WITH_VALUE = frozenset(SERVER_OPTIONS) | frozenset(
@@ -62,7 +62,7 @@ class CommandLine:
 
 
 def parse(words: list[str]) -> CommandLine:
-    """Split a command line far enough to decide which program runs it. That program validates it."""
+    """Parse a command line just enough to decide whether `lxd-node` or `lxc` runs it. Nothing is validated here."""
     names: list[str] = []
     options: dict[str, str] = {}
     rest = list(words)
@@ -87,7 +87,7 @@ def parse(words: list[str]) -> CommandLine:
 
 
 def words_for_lxc(line: CommandLine) -> list[str] | None:
-    """Return the words with which `lxc` runs a command line, or None if the command is one of `lxd-node`.
+    """Return the arguments with which `lxc` runs a command line, or None if `lxd-node` runs the command itself.
 
     Raises:
         UsageError: `launch` has an image that needs `lxc`, and an option that `lxc` lacks.
@@ -140,7 +140,7 @@ def _get(line: CommandLine, path: str) -> Any:
 
 
 def name_is_taken(name: str) -> ApiError:
-    """Return the error for launching an instance that exists. The API has LXD's text, which is hard to understand."""
+    """Return the error for launching an instance whose name is in use. It replaces LXD's unclear text from the API."""
     start = shell_command("lxd-node start", name)
     return ApiError(f"An instance named {name} already exists. Choose another name, or start it with: {start}")
 

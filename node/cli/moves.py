@@ -19,10 +19,12 @@ from lxdnode.node.cli.output import progress
 def move(directory: str | None, project: str, target: str, name: str) -> None:
     """Move the stack or instance NAME to another member.
 
-    An instance moves with its stack, and with the instances that share its volumes. Their data is copied while they
-    run. They are then stopped, and start on the other member in their order. If that fails, all of them stay.
+    An instance moves with its stack, and with the instances that share its volumes. The data is copied while the
+    instances run. The instances are then stopped, and started in order on the other member. If the move fails, all of
+    the instances stay on their current member.
 
-    With a new name or another option, such as --storage, lxc moves the single instance: see "lxc move --help".
+    If you give a new name or another option, such as --storage, lxc moves only that one instance. See "lxc move
+    --help".
     """
     client = Client(state_directory(directory))
     url = f"/1.0/instances/{quote(stacks.instance_for(client, project, name), safe='')}"

@@ -54,9 +54,11 @@ def show_channel(directory: str | None, style: str, name: str) -> None:
 @click.argument("type", type=click.Choice(["webhook", "email"]))
 @click.argument("settings", nargs=-1, metavar="[KEY=VALUE]...")
 def add(directory: str | None, name: str, type: str, settings: tuple[str, ...]) -> None:
-    """Add the channel NAME. An email channel needs smtp.host, email.from and email.to.
+    """Add the notification channel NAME.
 
-    A webhook's URL, and the password for smtp.username, are asked for, or read from standard input.
+    An email channel needs the keys smtp.host, email.from and email.to.
+
+    The command prompts for a webhook's URL and for the password of smtp.username, or reads them from standard input.
     """
     config = parse_settings(settings)
     if type == "webhook":
@@ -77,7 +79,7 @@ def add(directory: str | None, name: str, type: str, settings: tuple[str, ...]) 
 def set_keys(directory: str | None, name: str, settings: tuple[str, ...]) -> None:
     """Change keys of the channel NAME. An empty value unsets a key.
 
-    For a secret, write KEY=- to be asked for the value, or to have it read from standard input.
+    For a secret, write KEY=-. The command then prompts for the value, or reads it from standard input.
     """
     Client(state_directory(directory)).request("PATCH", _url(name), {"config": _with_secrets(parse_settings(settings))})
 
@@ -100,7 +102,10 @@ def remove(directory: str | None, name: str, yes: bool) -> None:
 @click.option("--target", metavar="MEMBER", default="", help="Send from this member instead of the leader.")
 @click.argument("name", required=False)
 def test(directory: str | None, target: str, name: str | None) -> int:
-    """Send a test message to the channel NAME, or to all channels. The exit code is 1 if one was not accepted."""
+    """Send a test message to the channel NAME, or to all channels.
+
+    The exit code is 1 if a message was not accepted.
+    """
     client = Client(state_directory(directory))
     names = [name] if name else [channel["name"] for channel in client.request("GET", f"{_ALL}?recursion=1")]
     if not names:

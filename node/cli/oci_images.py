@@ -40,7 +40,7 @@ def pull(directory: str | None, project: str, aliases: tuple[str, ...], auto_upd
 
 
 def image_source(text: str) -> dict[str, str]:
-    """Return the API's `source` for a reference, or raise UsageError."""
+    """Return the API's `source` object for an OCI image reference, or raise UsageError."""
     try:
         return {"type": "image", "mode": "pull", "protocol": "oci", "alias": str(Reference.parse(text))}
     except InvalidSetting as error:
@@ -72,7 +72,10 @@ def registry() -> None:
 @click.option("--ca-file", type=click.File(errors="replace"), help="The PEM certificate of a private authority.")
 @click.argument("host")
 def login(directory: str | None, project: str, username: str, ca_file: TextIO | None, host: str) -> None:
-    """Store or replace the credentials and the certificate for HOST, such as ghcr.io. The next pull tries them."""
+    """Store or replace the credentials and the certificate for the registry HOST, such as ghcr.io.
+
+    The credentials are not tried until the next pull.
+    """
     body = {"username": username, "certificate": ca_file.read() if ca_file else ""}
     if username and sys.stdin.isatty():
         body["password"] = click.prompt("Password", hide_input=True)
@@ -87,7 +90,7 @@ def login(directory: str | None, project: str, username: str, ca_file: TextIO | 
 @project_option
 @click.argument("host")
 def logout(directory: str | None, project: str, host: str) -> None:
-    """Delete the credentials and the certificate for HOST."""
+    """Delete the credentials and the certificate for the registry HOST."""
     Client(state_directory(directory)).request("DELETE", _url(project, host))
     report_change(f"Deleted the login for {host}", project)
 
@@ -97,7 +100,7 @@ def logout(directory: str | None, project: str, host: str) -> None:
 @project_option
 @format_option
 def list_registries(directory: str | None, project: str, style: str) -> None:
-    """List a project's logins."""
+    """List a project's logins to OCI registries."""
     logins = Client(state_directory(directory)).request("GET", f"{_url(project)}&recursion=1")
     rows = [login | {"authority": "private" if login["certificate"] else "system"} for login in logins]
     show(rows, ("name", "username", "authority"), style)

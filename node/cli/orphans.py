@@ -21,8 +21,8 @@ _names = click.argument("names", nargs=-1, metavar="[NAME]...")
 def adopt(directory: str | None, dry_run: bool, yes: bool, names: Sequence[str]) -> None:
     """Recover instances, snapshots and custom volumes that exist on this member's pools but not in the database.
 
-    Their configuration is taken from a database saved by `lxd-node cluster restore` or `recover`, or else from
-    the pool, where each instance has a backup.yaml. If neither has it, it is guessed.
+    The configuration of each object is taken from a database that `lxd-node cluster restore` or `recover` has saved, or
+    else from the pool, where each instance has a backup.yaml. If neither has the configuration, it is guessed.
 
     NAME is an instance (including its snapshots), INSTANCE/SNAPSHOT, a volume, or a full name from the listing.
     Without NAME, everything is recovered.

@@ -32,11 +32,11 @@ def _format_option(*styles: str) -> Callable[[Any], Any]:
 
 
 format_option = _format_option("table", "json", "yaml", "csv")
-"""The option of a command that calls `show`."""
+"""The --format option, for a command that prints its rows with `show`."""
 object_format_option = _format_option("yaml", "json")
-"""The option of a command that calls `show_object`."""
+"""The --format option, for a command that prints an object with `show_object`."""
 yes_option = click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
-"""The option of a command that calls `confirm`."""
+"""The --yes option, for a command that asks with `confirm`."""
 
 
 def show(rows: Sequence[dict[str, Any]], columns: Sequence[str], style: str) -> None:
@@ -127,7 +127,10 @@ def _cell(column: str, value: Any) -> str:
 
 
 def format_time(time: str | float | None) -> str:
-    """Return an RFC 3339 time or a Unix time in `TIME_FORMAT`. No time is "", and the API's latest one is `never`."""
+    """Format an RFC 3339 time or a Unix time in `TIME_FORMAT`.
+
+    A missing time becomes "". The latest time that the API can express becomes `never`.
+    """
     if not time:
         return ""
     parsed = datetime.fromisoformat(time) if isinstance(time, str) else datetime.fromtimestamp(time, UTC)
@@ -137,7 +140,7 @@ def format_time(time: str | float | None) -> str:
 
 
 def with_local_times(message: str) -> str:
-    """Return a message of the daemon with its times, which are in `TIME_FORMAT`, in the terminal's time zone."""
+    """Convert the times in a message from the daemon, which are in `TIME_FORMAT`, to the terminal's time zone."""
 
     def convert(match: re.Match[str]) -> str:
         try:
@@ -157,18 +160,18 @@ def ask(server: object, question: str) -> str:
 def confirm(
     server: object, question: str, yes: bool, *, effect: str = "", is_routine: bool = False, option: str = "--yes"
 ) -> None:
-    """Print what a command is about to do, and end the command unless the user agrees. Change nothing before this.
+    """Print what a command is about to do, and end the command unless the user agrees. Call this before any change.
 
-    Without a terminal, the answer is read from standard input, and the command fails if there is none: `ssh HOST
-    COMMAND` has no terminal either, and must not lose data without consent.
+    Without a terminal, the answer is read from standard input, and the command fails if there is no answer. The reason
+    is that `ssh HOST COMMAND` has no terminal either, and must not lose data without consent.
 
     Args:
-        server: The `Client` or host that the question is about. The question names it.
+        server: The `Client` or host that the question is about. The question names this server.
         yes: The user has agreed in advance.
         effect: Lines to print first, even with `yes`, unless the caller has already shown a plan.
-        is_routine: Without a terminal, go ahead, as the same command of lxc or Docker does. This is not for a command
-            that deletes the last resort, such as a backup or the trash, or that overrules a member.
-        option: What a script gives instead of an answer.
+        is_routine: Without a terminal, go ahead, as the same command of lxc or Docker does. Do not set this for a
+            command that deletes the last copy of data, such as a backup or the trash, or that overrules a member.
+        option: The option that a script gives instead of an answer.
     """
     if effect:
         click.echo(escape_lines(effect))
@@ -189,7 +192,7 @@ def confirm(
 
 
 def with_whole_summaries(command: click.Command) -> click.Command:
-    """Make the first sentence of the help the summary of a command and its subcommands. click would cut it off."""
+    """Use the whole first sentence of the help as the summary of a command and its subcommands. click truncates it."""
     paragraph = " ".join(inspect.cleandoc(command.help or "").partition("\n\n")[0].split())
     command.short_help = re.split(r"(?<=\.) ", paragraph)[0]
     if isinstance(command, click.Group):

@@ -32,7 +32,7 @@ def list_groups(directory: str | None, project: str, style: str) -> None:
 @click.argument("name")
 @click.argument("settings", nargs=-1, metavar="KEY=VALUE...")
 def create(directory: str | None, project: str, name: str, settings: tuple[str, ...]) -> None:
-    """Create the group NAME, with policy=spread or compact, and rigor=strict or permissive."""
+    """Create the placement group NAME, with policy=spread or compact, and rigor=strict or permissive."""
     Client(state_directory(directory)).request(
         "POST", _url(project), {"name": name, "config": parse_settings(settings)}
     )
@@ -45,7 +45,7 @@ def create(directory: str | None, project: str, name: str, settings: tuple[str, 
 @click.argument("name")
 @click.argument("settings", nargs=-1, required=True, metavar="KEY=VALUE...")
 def set_keys(directory: str | None, project: str, name: str, settings: tuple[str, ...]) -> None:
-    """Change keys of the group NAME. No instance is moved."""
+    """Change keys of the placement group NAME. No instance is moved."""
     Client(state_directory(directory)).request("PATCH", _url(project, name), {"config": parse_settings(settings)})
     report_change(f"Updated placement group {name}", project)
 
@@ -55,7 +55,7 @@ def set_keys(directory: str | None, project: str, name: str, settings: tuple[str
 @project_option
 @click.argument("name")
 def delete(directory: str | None, project: str, name: str) -> None:
-    """Delete the group NAME, which must not be in use."""
+    """Delete the placement group NAME, which must not be in use."""
     Client(state_directory(directory)).request("DELETE", _url(project, name))
     report_change(f"Deleted placement group {name}", project)
 

@@ -23,9 +23,9 @@ def suggested_size(directory: Path) -> str:
 
 
 def size_for(free_gib: int) -> int:
-    """Return the default GiB of a loop file on a file system with this much free space: half of it, and at least 5.
+    """Return the default size of a loop file in GiB: half of the file system's free space, and at least 5.
 
-    A pool can grow later, but cannot shrink. So the other half stays with the host, and on a small disk more than that.
+    A pool can grow later, but cannot shrink. So the host keeps the other half, and on a small disk more than half.
     """
     return max(min(free_gib // 2, free_gib - _HOST_GIB), _MIN_GIB)
 

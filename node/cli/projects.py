@@ -28,8 +28,8 @@ def project() -> None:
 def create(directory: str | None, config: tuple[str, ...], pool: str | None, network: str | None, name: str) -> None:
     """Create the project NAME with a root disk and a NIC.
 
-    They go into its default profile, so that it can launch instances at once. With features.networks=true, the NIC is
-    on a new overlay of the project.
+    Both devices go into the project's default profile, so that you can launch instances in the project at once. With
+    features.networks=true, the NIC is connected to a new overlay of the project.
     """
     client = Client(state_directory(directory))
     keys = parse_settings(config)

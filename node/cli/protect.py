@@ -35,12 +35,16 @@ def _url(project: str, instance: str, **query: str) -> str:
 
 
 def begin(client: Client, project: str, instance: str, options: Mapping[str, object]) -> str:
-    """Protect an instance with its group, and return the URL of the operation that makes the first copies."""
+    """Start protecting an instance and the instances that fail over with it.
+
+    Returns:
+        The URL of the operation that makes the first copies.
+    """
     return client.start("PUT", _url(project, instance), options)
 
 
 def finish(client: Client, project: str, operation: str) -> None:
-    """Wait for the operation of `begin`, and print what has been set up, what is missing, and what it costs."""
+    """Wait for the operation from `begin`, and print what was set up, what is missing, and the costs."""
     try:
         with progress("protecting") as show:
             result = client.wait(operation, lambda metadata: show(metadata.get("backup_progress", "")))
@@ -56,7 +60,7 @@ def finish(client: Client, project: str, operation: str) -> None:
 
 
 def switch_off(client: Client, project: str, instance: str, *, deletes_address: bool = False) -> None:
-    """Unprotect an instance with its group, and print what stays."""
+    """Unprotect an instance and the instances that fail over with it, and print what is kept."""
     before = client.request("GET", _url(project, instance))
     client.request("DELETE", _url(project, instance, addresses=str(deletes_address).lower()))
     report_change(f"Switched off the failover of {', '.join(before['instances'])}", project)
@@ -77,13 +81,14 @@ def switch_off(client: Client, project: str, instance: str, *, deletes_address: 
 def protect(directory: str | None, project: str, address: str, no_backup: bool, name: str) -> None:
     """Set up failover and backups for the instance or stack NAME.
 
-    The rest of an instance's stack, and instances that share a local volume with it, are protected too. Without a
-    schedule, they get daily backups. The command waits for the first replica and the first backup, and can be repeated.
+    The other instances of the same stack, and instances that share a local volume with NAME, are protected too.
+    Instances without a backup schedule get daily backups. The command waits for the first replica and the first backup.
+    You can safely repeat it.
 
-    With --address, an instance that publishes no port gets all ports of the address.
+    With --address, an instance that publishes no port gets all ports of the fixed address.
 
-    If a prerequisite of failover is missing, nothing is changed, and each is named with its command. Without a backup
-    target, everything else is set up.
+    If a prerequisite of failover is missing, the command changes nothing. It lists each missing prerequisite with the
+    command that provides it. If only a backup target is missing, everything else is set up.
     """
     client = Client(state_directory(directory))
     instance = stacks.instance_for(client, project, name)

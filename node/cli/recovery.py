@@ -19,8 +19,8 @@ from lxdnode.node.cli.output import confirm, echo, escape_unprintable, progress,
 def set_addresses(directory: str | None, pairs: tuple[str, ...]) -> None:
     """Tell this member the new addresses of the members, after their hosts have moved to another network.
 
-    Run the same command on every member. It needs no quorum, drops no member, and can be repeated. The cluster resumes
-    as soon as a majority of the voters has the new addresses.
+    Run the same command on every member. The command needs no quorum, removes no member, and can be repeated. The
+    cluster resumes as soon as a majority of the voters has the new addresses.
 
     A member that is not named keeps its address, and a member without a new PORT keeps its port.
     """
@@ -48,12 +48,12 @@ def set_addresses(directory: str | None, pairs: tuple[str, ...]) -> None:
 def recover(directory: str | None, yes: bool) -> None:
     """Make this member writable again after a majority of the voters has been permanently lost.
 
-    All members are contacted for a few seconds first. Recovery is refused if a majority responds, because it can elect
-    a leader by itself. It is also refused, with exit code 2, if another surviving member has a more recent log; that
-    member is named.
+    The command first tries for a few seconds to contact all members. It refuses to recover if a majority responds,
+    because a majority can elect a leader by itself. It also refuses, with exit code 2, if another surviving member has
+    a more recent log. The error then names that member.
 
-    The other members are rejected until they are reset and join again. Objects that exist only on them are listed
-    first, then dropped from the database.
+    After the recovery, the other members are rejected until they are reset and join again. Objects that exist only on
+    those members are listed first, and then dropped from the database.
     """
     client = Client(state_directory(directory))
     show_dropped(client.request("GET", "/internal/cluster/recover"))
@@ -109,14 +109,15 @@ def _open_backup_file(file: Path) -> BinaryIO:
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @yes_option
 def restore(directory: str | None, file: Path, yes: bool) -> None:
-    """Restore the cluster database from the backup FILE, with this server as the only member of a new epoch.
+    """Restore the cluster database from the backup FILE, with this server as the only member.
 
-    The server may be a former member or a new one. It keeps its name, addresses and storage pools. Missing pools are
-    created if they were in the state directory; create the others first. Objects whose data is not on this server are
-    listed, then dropped from the database: import their exports afterwards. Instances created since the backup keep
-    their data; recover them with `lxd-node adopt`.
+    The server may be a former member or a new server. It keeps its name, addresses and storage pools. A missing pool is
+    created if it was in the state directory. Create any other missing pools before you restore.
 
-    When restoring a backup of the same cluster, only certificates that are also trusted now remain trusted. The trust
+    Objects whose data is not on this server are listed, and then dropped from the database. Import their exports
+    afterwards. Instances that were created since the backup keep their data. Recover them with `lxd-node adopt`.
+
+    When you restore a backup of the same cluster, only certificates that are also trusted now remain trusted. The trust
     password and login settings are unset if they have changed since the backup.
     """
     client = Client(state_directory(directory))

@@ -63,8 +63,8 @@ def default_name(configuration: Configuration, lxd_dir: str) -> str:
     """Return the remote for a command line that names no server. `lxd_dir` is the value of $LXD_DIR, or "".
 
     Raises:
-        ApiError: $LXD_DIR and the default remote name different servers. `lxc` would use the remote, and `lxd` the
-            directory, so either guess could change the wrong cluster.
+        ApiError: $LXD_DIR and the default remote name different servers. `lxc` would use the remote, whereas `lxd`
+            would use the directory, so either guess could change the wrong cluster.
     """
     name = configuration.default
     if lxd_dir and name != LOCAL and find(configuration, name).socket != Path(lxd_dir, "unix.socket"):
@@ -131,9 +131,9 @@ def chosen_remote(context: click.Context, *, follows_default: bool = True) -> Re
 
 
 def switch_hint(context: click.Context, message: str) -> str:
-    """Return a warning if the commands that a message suggests would go to another server than this one did, or "".
+    """Return a warning if the commands that `message` suggests would go to another server than this command, or "".
 
-    Many come from the daemon, which does not know the names of remotes.
+    Many suggested commands come from the daemon, which does not know the names of remotes.
     """
     named = context.meta.get(_NAMED)
     if named is None or f'remote "{named}"' in message or not _SUGGESTED_COMMAND.search(message):

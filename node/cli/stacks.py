@@ -1,4 +1,4 @@
-"""Let commands take the name of a stack where they take that of an instance."""
+"""Let commands accept the name of a stack in place of the name of an instance."""
 
 from urllib.parse import quote, urlencode
 
@@ -6,9 +6,10 @@ from lxdnode.node.cli.client import Client
 
 
 def instance_for(client: Client, project: str, name: str) -> str:
-    """Return the instance through which the API is asked to act on NAME, which is an instance or a stack.
+    """Return the instance to name in an API request that acts on `name`, which is an instance or a stack.
 
-    An instance with that name comes first. If there is neither, the name is returned, and the API will report it.
+    If both an instance and a stack have the name, the instance is meant. If neither exists, `name` is returned
+    unchanged, so that the API reports the error.
     """
     query = urlencode({"project": project})
     if client.exists(f"/1.0/instances/{quote(name, safe='')}?{query}"):

@@ -25,12 +25,14 @@ _RESPONSE_TIMEOUT = 10.0
 def status(directory: str | None, style: str) -> int:
     """Show what is down and what is at risk in the whole cluster, and what to do about it.
 
-    It also lists where clients outside of the cluster reach each instance, and whether that survives a failover.
+    The command also lists where clients outside of the cluster reach each instance, and whether that address still
+    works after a failover.
 
-    This needs no quorum, and does not wait for a member that does not respond.
+    The command needs no quorum, and does not wait for a member that does not respond.
 
     The exit code is 4 if a service is down, 3 if something is at risk or was not checked, 0 if all is well, and 1 if
-    the daemon does not respond. A problem that was acknowledged with "lxc warning ack" is listed, but does not count.
+    the daemon does not respond. A problem that was acknowledged with "lxc warning ack" is listed, but does not affect
+    the exit code.
     """
     client = Client(state_directory(directory), _RESPONSE_TIMEOUT)
     try:

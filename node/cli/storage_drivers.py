@@ -11,7 +11,7 @@ Drivers = Mapping[str, Driver]
 
 
 def fetch(client: Client) -> Drivers:
-    """Return all storage drivers by name, the most recommended first. That includes those that are not installed."""
+    """Return all storage drivers by name, the most recommended first, including drivers that are not installed."""
     return {driver["name"]: driver for driver in client.request("GET", "/1.0/metadata/storage-drivers")}
 
 

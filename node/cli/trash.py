@@ -78,7 +78,10 @@ def show_entry(directory: str | None, project: str, style: str, entry: str) -> N
 @click.argument("entry")
 @click.argument("name", default="", metavar="[NEW_NAME]")
 def restore(directory: str | None, project: str, entry: str, **body: object) -> None:
-    """Restore ENTRY with its snapshots, and an instance also with its deleted volumes. It is not started."""
+    """Restore ENTRY with its snapshots.
+
+    An instance is restored together with its deleted volumes, and is not started.
+    """
     client = Client(state_directory(directory))
     result = client.request("POST", _url(project, _find(client, project, entry)), body)
     for volume in result["volumes"]:

@@ -36,7 +36,7 @@ address_option = click.option(
 def ui(context: click.Context, /, directory: str | None, address: str | None) -> None:
     """Print a link that logs a browser in to the web UI with your access. It works once, within an hour.
 
-    While nobody has an account, it offers to invite you to one as an administrator.
+    If nobody has an account yet, the command offers to invite you to an administrator's account.
     """
     if context.invoked_subcommand:
         context.obj = directory
@@ -69,7 +69,7 @@ def _lacks_accounts(client: Client) -> bool:
 
 
 def invite(client: Client, site: str, body: dict[str, Any]) -> None:
-    """Request an invitation, and print its link for the server at `site`. What explains it goes to stderr."""
+    """Request an invitation, and print its link for the server at `site`. The explanation goes to standard error."""
     invitation = client.request("POST", "/1.0/auth/invitations", body)
     for warning in invitation["warnings"]:
         echo(f"Warning: {escape_unprintable(warning)}", err=True)

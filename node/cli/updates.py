@@ -21,7 +21,7 @@ from lxdnode.node.cli.output import confirm, echo, progress, yes_option
 def update(directory: str | None, project: str, name: str, yes: bool, **options: str | bool) -> None:
     """Update the application container NAME to the current image of its tag, or to REFERENCE.
 
-    If the new version exits or fails its health check, the container returns to the old one.
+    If the new version exits or fails its health check, the container returns to the old version.
     """
     client = Client(state_directory(directory))
     path = f"/1.0/instances/{quote(name, safe='')}/update?project={quote(project, safe='')}"

@@ -1,7 +1,10 @@
 """The `lxd-node compose` commands, which run a Compose file as ordinary instances, volumes and networks.
 
-They are clients of the public API. `files` reads the file, `translation` turns it into a `Stack`, `plan` compares that
-with the project, and `executor` carries out the difference. The commands are in `deployment`, `services` and `shell`.
+The commands are clients of the public API. `files` reads the Compose file, and `translation` turns it into a `Stack`.
+`plan` compares the stack with the objects that exist in the project, and `executor` makes the changes. The commands
+themselves are in `deployment`, `services` and `shell`.
+
+Throughout this package, a parameter named `site` holds the existing objects of the project (`ProjectObjects`).
 """
 
 import click

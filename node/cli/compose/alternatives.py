@@ -1,4 +1,4 @@
-"""The nearest alternative to each setting of a Compose file that is refused."""
+"""Advice on what to use instead of each unsupported setting of a Compose file."""
 
 from collections.abc import Iterable
 

@@ -1,8 +1,11 @@
-"""Create the volumes that are copies of local files, and apply local edits to the writable ones.
+"""Create the volumes that are copies of local files, and apply local edits to the writable copies.
 
-The record of what was last copied is a file in the volume, beside the part that services mount. So it has the same age
-as the data after a restore or a failover, which a key of the volume would not. It is written last. After an
-interruption, the next comparison finds that some edits have arrived already, and applies the others.
+A writable copy has a record, which lists the local files as they were last copied. The record is a file in the volume,
+beside the part that services mount. A restore or a failover therefore leaves the record as old as the data, which would
+not be true of a configuration key of the volume.
+
+The record is written last. After an interruption, the next comparison finds that some edits have arrived already, and
+applies the remaining edits.
 """
 
 import hashlib
@@ -99,7 +102,7 @@ class _VolumeFiles:
 
 
 def apply(project: Project, volume: Volume, mounted: Collection[str]) -> None:
-    """Apply the edits of a writable copy, and then write its record.
+    """Apply the local edits to the writable copy in `volume`, and then record which files were copied.
 
     Args:
         mounted: The paths in the copy that instances mount. A mounted file must keep its inode.
@@ -150,10 +153,10 @@ class Copies:
         self.notes: list[str] = []
 
     def compared(self, stack: Stack, site: ProjectObjects) -> Stack:
-        """Return a stack whose volumes have the comparisons that have not been applied yet.
+        """Return `stack` with the local edits that each of its volumes still lacks, in `Volume.comparison`.
 
         Raises:
-            Refused: A file has changed on both sides, or a new copy cannot be read.
+            Refused: A file has changed both locally and in the volume, or the files for a new copy cannot be read.
         """
         if self._compared is None:
             self._compared = self._compare_all(stack, site)
@@ -167,7 +170,10 @@ class Copies:
         return replace(stack, volumes=stack.volumes | volumes)
 
     def save_records(self, stack: Stack) -> None:
-        """Write the records that change without an edit, so that the next `up` need not read the same files again."""
+        """Update the record of copied files in the volumes that need no edit, but whose record is out of date.
+
+        The next `up` then need not read the same files again.
+        """
         for volume in stack.volumes.values():
             if volume.comparison and not volume.comparison.edits:
                 _VolumeFiles(self._project, volume).write_record(volume.comparison.record)

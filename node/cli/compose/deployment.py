@@ -59,14 +59,16 @@ _NO_PATH_OPTIONS = PathOptions()
 
 
 class Survey:
-    """Compares a Compose file with its project. Each call returns the stack, the site and the steps that are left.
+    """Compares a Compose file with the objects that exist in the project.
+
+    Each call of a survey returns the wanted stack, the existing objects, and the steps that remain to be done.
 
     Args:
-        site: What the project has at first.
+        site: The objects that exist in the project at the start.
         select: Returns the part of the stack that the command is about.
-        services: The services that the command names, which activates their profiles.
-        protect: Whether the stack is to be protected. None leaves it as it is.
-        address: The fixed address, or "" for none. None leaves it as it is, or as it was before `down`.
+        services: The services that the command names. Naming a service activates its profiles.
+        protect: Whether the stack is to be protected. None keeps the current protection.
+        address: The fixed address, or "" for none. None keeps the current address, or the address from before `down`.
     """
 
     def __init__(
@@ -134,7 +136,7 @@ class Survey:
             _note(note)
 
     def show_copies(self, stack: Stack) -> None:
-        """Print which paths of the project's directory are copies, and how files get there."""
+        """Print which local paths are copied into volumes, and how changed files reach those volumes."""
         directory = self._options.directory
         contents = (volume.content for volume in stack.volumes.values() if volume.content)
         copied = {content.path for content in contents if content.path and not content.owner}
@@ -163,7 +165,10 @@ class Survey:
 def outside_inputs(files: Files, stack: str) -> tuple[str, ...]:
     """Return the real paths of the files outside of the project's directory that Compose reads, such as `env_file`.
 
-    Those that the user has named are left out. Raises Refused before a file is read through a symlink that leads out.
+    Files that the user has named are left out.
+
+    Raises:
+        Refused: A symlink leads out of the project's directory. The file behind the symlink has not been read.
     """
     # The first file decides which directory is the project's, and COMPOSE_FILE in `.env` can name any file.
     for named in (*files.paths, files.directory):
@@ -242,10 +247,12 @@ def up(
     yes: bool,
     services: tuple[str, ...],
 ) -> None:
-    """Show what differs from the Compose file, change that, and start SERVICES or all in the background.
+    """Create or update the stack to match the Compose file, and start it in the background.
 
-    Whatever is not supported is refused before anything is created. After a failure, repeat the command to continue.
-    A relative PATH starts in the directory of the Compose file.
+    The command first shows what it will change. With SERVICES, it starts those services instead of all.
+
+    If the Compose file has an unsupported setting, the command stops before it creates anything. After a failure,
+    repeat the command to continue. A relative PATH starts in the directory of the Compose file.
     """
     if services and (bind or no_bind):
         raise click.UsageError("--bind and --no-bind apply to all services that mount the path. Name no services")
@@ -323,8 +330,9 @@ def _show_plan(steps: Sequence[Step | str]) -> None:
 def down(target: Target, volumes: bool, yes: bool, named: tuple[str, ...]) -> None:
     """Stop and delete the stack's instances, networks and fixed address.
 
-    Its volumes are kept. The next "up" gives the stack the same protection and the same address again.
-    With SERVICES, it only stops those services.
+    The stack's volumes are kept. The next "up" gives the stack the same protection and the same fixed address again.
+
+    With SERVICES, the command only stops those services, and deletes nothing.
     """
     if named and volumes:
         raise click.UsageError('--volumes is for the whole stack. Delete one volume with "lxc storage volume delete"')
@@ -381,7 +389,10 @@ def _external_volumes(target: Target) -> list[str]:
 @click.argument("services", nargs=-1)
 @with_target
 def pull(target: Target, yes: bool, services: tuple[str, ...]) -> None:
-    """Download the current images of SERVICES or of all. The next "up" installs them, and needs no registry."""
+    """Download the current images of SERVICES, or of all services.
+
+    The next "up" installs the downloaded images, without contacting a registry.
+    """
     project = target.project
     files = target.files()
     inputs = outside_inputs(files, project.owner.stack)  # The name of an image can carry a variable to a registry.

@@ -1,11 +1,12 @@
-"""Decide which local edits reach the copy of a writable bind mount. The functions are pure.
+"""Decide which local edits are applied to the copy of a writable bind mount. The functions are pure.
 
-Three states of a file are compared: the local one, the one in the volume, and the one in the copy's record, which says
-what was last copied. A file whose local state is still that of the record is never touched, however stale it is. Paths
-are relative to the top of the copy, which is "".
+A copy is a volume that was filled from local files. Its record lists the files as they were last copied. For each file,
+three states are compared: the local state, the state in the volume, and the state in the record. If the local file
+still matches the record, the file in the volume is never touched, however much it differs. Paths are relative to the
+top of the copy, whose own path is "".
 
-The local files are not always the whole truth. A fresh checkout lacks the data that Git ignores, and has other owners
-and another umask. So a deletion, or a change of an owner or a mode, counts only in the checkout that last had the file.
+The local files can be misleading. A fresh checkout lacks the data that Git ignores, and has other owners and another
+umask. So a deletion, or a change of an owner or a mode, counts only in the checkout that last had the file.
 """
 
 import json
@@ -15,7 +16,10 @@ from typing import Literal, NamedTuple
 
 _ATTRIBUTES = ("uid", "gid", "mode")
 Choice = Literal["keep", "overwrite"]
-"""Which side wins. With `overwrite`, a path in the copy becomes equal to the local one, whoever has changed it."""
+"""Whether the local files or the copy in the volume take precedence for a path.
+
+With `overwrite`, the path in the copy becomes equal to the local path, whoever has changed it.
+"""
 
 
 class FileState(NamedTuple):
@@ -41,9 +45,12 @@ class FileState(NamedTuple):
 
 
 CREATED_DIRECTORY = FileState("directory")
-"""The top of a copy whose local path did not exist."""
+"""The state of the top directory of a copy whose local path did not exist."""
 Observe = Callable[[str, int, bool], FileState | None]
-"""Returns a file of the volume, given its path, the size up to which its content matters, and whether its names do."""
+"""A function that returns the state of a file in the volume.
+
+Its arguments are the path, the largest size for which the content is needed, and whether to list a directory's entries.
+"""
 
 
 class Edit(NamedTuple):
@@ -61,13 +68,13 @@ class Edit(NamedTuple):
 
 @dataclass(frozen=True)
 class Comparison:
-    """What the local files mean for a copy.
+    """The result of comparing local files with their copy in a volume.
 
     Attributes:
-        edits: In the order in which they can be applied.
-        conflicts: The paths that both sides have changed. With any of them, no edit may be applied.
+        edits: The changes to make in the volume, in an order in which they can be applied.
+        conflicts: The paths that have changed both locally and in the volume. If there are any, no edit may be applied.
         withheld: The paths that are missing locally, but may not have been deleted on purpose.
-        record: The record once the edits have been applied.
+        record: The record of copied files as it will be once the edits have been applied.
     """
 
     edits: list[Edit] = field(default_factory=list)
@@ -77,12 +84,12 @@ class Comparison:
 
 
 def encode(record: Mapping[str, FileState]) -> bytes:
-    """Return a record as it is stored in its volume."""
+    """Serialize the record of copied files, to be stored in the copy's volume."""
     return json.dumps({path: entry[:-1] for path, entry in record.items()}, separators=(",", ":")).encode()
 
 
 def decode(data: bytes) -> dict[str, FileState]:
-    """Return a stored record. A damaged one is empty, so that every difference becomes a conflict."""
+    """Parse a record of copied files. A damaged record counts as empty, so that every difference is a conflict."""
     try:
         return {path: FileState(*fields) for path, fields in json.loads(data).items()}
     except (ValueError, TypeError, AttributeError):

@@ -35,7 +35,7 @@ _MAX_RESTARTS = 3
 
 
 def delete(project: Project, site: ProjectObjects, step: Step) -> None:
-    """Carry out a step that deletes an object of `site`."""
+    """Carry out a step that deletes an existing object of the project."""
     if step.kind == "instance" and site.instances[step.name].get("ephemeral"):
         project.delete_one_off(step.name)
         return
@@ -55,7 +55,7 @@ def delete(project: Project, site: ProjectObjects, step: Step) -> None:
 
 
 def pull(project: Project, site: ProjectObjects, reference: str, instances: Iterable[str]) -> list[str]:
-    """Pull an image for the instances with some names. Return those of them that exist and have another image."""
+    """Pull an image for the named instances, and return the names of the existing instances that have another image."""
     fingerprint = project.pull(reference)
     outdated = []
     for name in (name for name in instances if name in site.instances):
@@ -86,10 +86,10 @@ class Executor:
         self._last_start = 0.0
 
     def up(self, stack: Stack, site: ProjectObjects, steps: list[Step], survey: Callable[[], _Plan]) -> None:
-        """Carry out a plan, which is made again whenever more has become known.
+        """Carry out a plan, and plan again whenever a step has revealed more, such as an instance's address.
 
         Args:
-            survey: Returns the stack, what its project has, and the steps that are left, as they are at that moment.
+            survey: Returns the wanted stack, the project's existing objects, and the steps that currently remain.
         """
 
         def remaining() -> _Plan:
@@ -111,7 +111,7 @@ class Executor:
         self.check_started()
 
     def run(self, stack: Stack, site: ProjectObjects, steps: list[Step]) -> None:
-        """Carry out steps as they are."""
+        """Carry out the given steps without planning again."""
         instances = dict(site.instances)
         carry_out(steps, partial(self._step, stack, replace(site, instances=instances), instances))
 
@@ -247,7 +247,7 @@ class Executor:
             self._project.set_keys(service.instance, keys)
 
     def await_dependencies(self, stack: Stack, service: Service) -> None:
-        """Wait until the services that a service needs to be healthy are so, or raise ApiError."""
+        """Wait for the dependencies that must be healthy before `service` starts, or raise ApiError."""
         for other in stack.services:
             if other.name in service.after and service.after[other.name].condition == "service_healthy":
                 with progress(f"Waiting until {other.name} is healthy"):
@@ -296,7 +296,7 @@ class Executor:
         return bool(state["health"]["status"] == "healthy")
 
     def check_started(self) -> None:
-        """Raise ApiError if a service that has been started has failed at once."""
+        """Raise ApiError if a service has failed right after it was started."""
         time.sleep(max(0.0, self._last_start + _SETTLE_TIME - time.monotonic()))
         failures = []
         for service in self._started:

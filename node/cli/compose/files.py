@@ -32,7 +32,7 @@ class Files:
 
     @classmethod
     def find(cls, given: Sequence[str], env_files: Sequence[str] = (), profiles: Sequence[str] = ()) -> "Files":
-        """Return the given files, else those in COMPOSE_FILE, else the current directory's with its override."""
+        """Find the Compose files: `given`, else COMPOSE_FILE, else the current directory's file and override."""
         variables = _absolute(env_files or os.environ.get("COMPOSE_ENV_FILES", "").split(","))
         for path in variables:
             if not path.exists():
@@ -62,7 +62,9 @@ class Files:
         return (source.path for source in sources.find(self._reader(stack), self.paths))
 
     def load(self, stack: str, services: Sequence[str] = ()) -> Json:
-        """Return the merged document, or raise ApiError. Services of inactive profiles are only named, in INACTIVE.
+        """Return the merged Compose document, or raise ApiError.
+
+        The services of inactive profiles are left out. Only their names are listed, under the key INACTIVE.
 
         Args:
             stack: The name of the stack.

@@ -1,7 +1,7 @@
-"""Inspect the files that a stack mounts, and pack them as the backup of a volume.
+"""Inspect the local files that a stack mounts, and pack them as the backup of a volume.
 
-The import of a backup creates a volume with its keys and all of its files, or not at all. So a volume that exists is
-complete, and an interrupted `up` needs no record of how far it has copied.
+The import of a backup either creates a volume with its keys and all of its files, or creates nothing. A volume that
+exists is therefore complete, and an interrupted `up` need not remember how far it has copied.
 """
 
 import fcntl
@@ -26,7 +26,7 @@ FILE = "file"
 FILES = "files"
 """The name of the file or directory in the volume of a writable copy. Services mount only this part."""
 RECORD = "copied.json"
-"""The name of the record in the volume of a writable copy."""
+"""The name of the file, in the volume of a writable copy, that lists the local files as they were last copied."""
 _CHUNK = 2**20
 _MAX_HASHED = 2**20
 """A larger file of a read-only copy counts as changed if its time has, because reading it would slow down each `up`."""
@@ -36,10 +36,10 @@ _KINDS = {stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: "symlin
 
 @dataclass(frozen=True)
 class Content:
-    """What a volume is filled with: the local file or directory at a real `path`, or else one file with `text`.
+    """The content to fill a volume with: the local file or directory at the real `path`, or a single file with `text`.
 
     Attributes:
-        owner: The (UID, GID, mode) that replace those of a secret, and those of a file with `text`.
+        owner: The (UID, GID, mode) to give to a secret, or to the file with `text`.
         excluded: The directories within `path` whose files are left out, as relative paths.
         origin: Identifies the project's directory if the copy is writable, and is "" if it is not.
         mounted: The parts of `path` that services mount, as relative paths. No other files are read.
@@ -77,7 +77,7 @@ class LocalFiles:
         return _version(content)
 
     def identity(self, directory: str) -> str:
-        """Return a text that tells a directory from other checkouts, including a later one at the same path."""
+        """Return an ID of a directory that differs for every other checkout, even a later one at the same path."""
         descriptor = os.open(directory, os.O_RDONLY)
         try:
             generation = b""
@@ -137,7 +137,7 @@ def _entry(content: Content, status: os.stat_result, summary: str = "") -> FileS
 
 
 def scan(content: Content, record: Mapping[str, FileState]) -> dict[str, FileState]:
-    """Return the local files of a writable copy by relative path. Only those that `record` does not know are read."""
+    """Return the states of a writable copy's local files by relative path. Files known from `record` are not read."""
     found = {}
     for name, path, status in _walk(content):
         known = record.get(name)
@@ -147,7 +147,7 @@ def scan(content: Content, record: Mapping[str, FileState]) -> dict[str, FileSta
 
 
 def size(content: Content) -> int:
-    """Return the bytes of all regular files. Raises OSError if one of them cannot be read."""
+    """Return the total size of the content's regular files in bytes. Raises OSError if a file cannot be read."""
     total = 0
     for _name, path, status in _walk(content):
         if stat.S_ISREG(status.st_mode):

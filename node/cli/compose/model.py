@@ -1,4 +1,7 @@
-"""What a stack should consist of, what a project has, and the names and keys that connect the two."""
+"""The wanted state of a stack, the existing objects of a project, and the names and keys that connect the two.
+
+Most constants are the names of configuration keys, in which `compose` stores its state on instances and volumes.
+"""
 
 import hashlib
 import re
@@ -15,43 +18,52 @@ from lxdnode.node.cli.compose.local_files import Content
 Json = dict[str, Any]
 
 STACK = "stack.name"
-"""The daemon's own key, which makes an instance or a network a part of a stack."""
+"""The key that makes an instance or a network part of a stack. The daemon itself interprets this key."""
 SERVICE = "user.compose.service"
-"""The service of an instance, or of a volume that only one service can have."""
+"""The key that names the service of an instance, or of a volume that only one service can have."""
 IMAGE = "user.compose.image"
-"""The reference that an instance was created from, or last updated to."""
+"""The key with the image reference that an instance was created from, or last updated to."""
 PULLED = "user.compose.pulled"
-"""The fingerprint of another image that a pull has found for the service."""
+"""The key with the fingerprint of a different image that a pull has found for the service."""
 DEPENDS_ON = "user.compose.depends_on"
-"""The `Dependency` on each other service, as JSON. With this key, `start` and `restart` need no Compose file."""
+"""The key with a service's `Dependency` entries as JSON, so that `start` and `restart` need no Compose file."""
 UNFINISHED = "security.protection.start"
-"""The daemon's own key, which keeps a new instance from starting until its volumes are attached."""
+"""The key with which the daemon keeps a new instance from starting until its volumes are attached."""
 KEYS = "user.compose.keys"
 DEVICES = "user.compose.devices"
-"""The keys and the devices that come from the file, as JSON lists. Any others are the user's, and are kept."""
-PENDING = "user.compose.pending"
-"""Set on a job that has not completed since it was changed, so that its exit status may be that of an older version.
+"""KEYS and DEVICES list, as JSON, the keys and devices that come from the Compose file.
 
-Also set on another service that has not been restarted since files that it mounts were edited.
+An instance's other keys and devices were added by the user, and are kept.
+"""
+PENDING = "user.compose.pending"
+"""The key that marks a job which has not completed since it was changed. Its exit status may be out of date.
+
+The key also marks any other service that has not been restarted since files that it mounts were edited.
 """
 GRACE = "user.compose.stop_grace_period"
-"""The seconds that a service gets to stop before it is killed."""
+"""The key with the seconds that a service gets to stop before it is killed."""
 ADDRESS = "user.compose.address"
-"""The external address of an instance's ports. Unlike the forward, this key is in the instance's backups."""
+"""The key with the fixed address of an instance's ports. Unlike the network forward, the key is backed up."""
 RESUME = "user.compose.resume"
-"""Set on the volumes that `down` keeps: the protection and address for the next `up`, as a JSON `Resumption`."""
+"""The key on the volumes that `down` keeps, with the protection and address for the next `up` (a JSON `Resumption`)."""
 MOUNTS = "user.compose.mounts"
-"""Set on the volumes that `down` keeps: where the deleted instances had them, as a JSON list of (service, path)."""
+"""The key on the volumes that `down` keeps, with a JSON list of the (service, path) at which they were mounted."""
 COPY = "user.compose.copy"
-"""Set on a volume that is a read-only copy of local files, and so holds no data of its own."""
+"""The key that marks a volume as a read-only copy of local files, which holds no data of its own."""
 SOURCE = "user.compose.source"
-"""The path that the volume of a writable bind mount was copied from, relative to the directory of the Compose file."""
+"""The key with the path that a writable bind mount's volume was copied from, relative to the Compose file."""
 ORIGINAL = "user.compose.original"
-"""The same as an absolute path, which is stale from then on even if the Compose file moves away."""
+"""The key with the absolute path that a writable bind mount's volume was copied from.
+
+The files at that path count as out of date from then on, even if the Compose file moves to another directory.
+"""
 BOUND = "user.compose.bound"
-"""A path from `up --bind`, relative like SOURCE. The key is on an empty volume, because only volumes outlast `down`."""
+"""The key with a path from `up --bind`, relative to the directory of the Compose file.
+
+The key is set on an empty volume, because only volumes outlast `down`.
+"""
 OUTSIDE = "user.compose.outside"
-"""What a service uses outside of the project's directory, as a JSON list. `up` does not ask for these again."""
+"""The key with a JSON list of what a service uses outside of the project's directory. `up` asks only once for each."""
 
 _REFERENCE = "oci.reference"
 INACTIVE = "x-inactive-services"
@@ -59,7 +71,7 @@ INACTIVE = "x-inactive-services"
 
 
 class Refused(ApiError):
-    """The stack cannot be brought up, for all of these reasons."""
+    """The stack cannot be brought up. The error lists all reasons at once."""
 
     def __init__(self, problems: list[str]) -> None:
         self.problems = list(dict.fromkeys(problems))
@@ -67,20 +79,20 @@ class Refused(ApiError):
 
 
 class Resumption(NamedTuple):
-    """What a stack had when it was brought down. `address` is its external address, or ""."""
+    """The protection and the fixed address that a stack had before `down`. `address` is "" if it had none."""
 
     is_protected: bool = False
     address: str = ""
 
     @property
     def options(self) -> str:
-        """The options of `up` that give a stack the same."""
+        """The options of `up` that give a stack this protection and this address."""
         return " ".join(["--protect"] * self.is_protected + [f"--address {self.address}"] * bool(self.address))
 
 
 @dataclass(frozen=True)
 class Owner:
-    """A stack in a project."""
+    """The identity of a stack: its name and its project. It decides which objects belong to the stack."""
 
     stack: str
     project: str = "default"
@@ -91,7 +103,10 @@ class Owner:
         return f"{self.stack}.{self.project}.internal"
 
     def keys(self, name: str) -> dict[str, str]:
-        """Return the keys that mark the object `name` as the stack's. A copy has another name, and so is not."""
+        """Return the keys that mark the object `name` as belonging to the stack.
+
+        A copy of the object has another name, and therefore does not belong to the stack.
+        """
         return {"user.compose.stack": self.stack, "user.compose.project": self.project, "user.compose.name": name}
 
     def owns(self, found: Json) -> bool:
@@ -104,31 +119,31 @@ class Owner:
         return re.sub("[_.]", "-", f"{self.stack}-{service}")
 
     def network_name(self, network: str) -> str:
-        """Return the name of one of the file's networks. It can have only 15 characters."""
+        """Return the API's name for a network of the Compose file. That name can have only 15 characters."""
         return f"{self.stack[:8]}-{digest(self.stack, network)}"
 
 
 def digest(*parts: str) -> str:
-    """Return six characters that tell names apart."""
+    """Return a hash of `parts` with six characters, which makes a name unique."""
     return hashlib.sha256(repr(parts).encode()).hexdigest()[:6]
 
 
 @dataclass(frozen=True, kw_only=True)
 class ProjectObjects:
-    """What a project has, whether or not it belongs to the stack. Objects are as in the API.
+    """The existing objects of a project, whether or not they belong to the stack. Objects have the API's form.
 
     Attributes:
         project: The project's configuration.
-        profile: The devices of its default profile.
+        profile: The devices of the project's default profile.
         pool: The pool of that profile's root disk.
         failover_problems: What the cluster and the pool lack to protect the stack, each with its remedy. It is empty if
             the stack is protected already.
         member: The cluster member that the client runs on, or "" on a standalone server.
         api_ports: The TCP ports on which the server's own API listens.
-        instances: By name. Those of the stack have their `state`.
-        forwards: Those of the stack's networks, each with the name of its `network`.
+        instances: The instances by name. The stack's instances include their `state`.
+        forwards: The forwards of the stack's networks, each with the name of its `network`.
         addresses: The addresses on overlays, by (network, instance).
-        images: Those that were pulled from a registry, newest first.
+        images: The images that were pulled from a registry, newest first.
     """
 
     project: Mapping[str, str] = field(default_factory=dict)
@@ -149,7 +164,7 @@ class ProjectObjects:
         return is_true(self.project.get("restricted")) and self.project.get(f"restricted.{restriction}") != "allow"
 
     def image_for(self, instance: str, reference: str) -> Json | None:
-        """Return the local image of a reference that the instance of this name is to get, or None if there is none."""
+        """Return the local image that the named instance should get for an image reference, or None."""
         config = self.instances.get(instance, {}).get("config", {})
         preferred = config.get(PULLED) or config.get("volatile.base_image")
         images = [image for image in self.images if image["properties"].get(_REFERENCE) == reference]
@@ -170,15 +185,16 @@ class ProjectObjects:
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
-    """The options of `up`. `directory` is that of the Compose file, and `address` an external address or "".
-
-    With `is_remote`, the command does not run on the member, and so sees other files than that has.
+    """The options of `up`.
 
     Attributes:
+        directory: The directory of the Compose file.
+        address: The stack's fixed address, or "".
+        is_remote: The command does not run on the member, and so sees other files than the member does.
         inputs: The real paths of the files outside of `directory` that were read with the Compose file.
-        bind: The real paths that are to be mounted themselves from now on.
-        no_bind: Those that are to be copies again.
-        keep: Those whose copies win over the local files.
+        bind: The real paths that are to be mounted directly from now on, instead of being copied.
+        no_bind: The real paths that are to be copied again.
+        keep: The real paths whose copies take precedence over the local files.
     """
 
     owner: Owner
@@ -197,7 +213,7 @@ class Options:
 class Volume:
     """A custom volume, which is created empty or with `content`.
 
-    An existing writable copy has a `comparison` if the local files are not those in its record.
+    An existing writable copy has a `comparison` if the local files have changed since they were last copied.
     """
 
     name: str
@@ -224,10 +240,10 @@ class Service:
     """A service and its instance.
 
     Attributes:
-        after: The services that it depends on, by name.
-        is_job: Another service waits for its completion.
-        volumes: The names of the volumes that it mounts, including external ones.
-        uses_host: It mounts a path of the client's host, which ties the whole stack to that member.
+        after: The services that this service depends on, by name.
+        is_job: Another service waits for this service to complete.
+        volumes: The names of the volumes that the service mounts, including external volumes.
+        uses_host: The service mounts a path of the client's host, which ties the whole stack to that member.
         is_one_off: The instance is the temporary container of `compose run`.
         stays_stopped: The instance is created, but not started, and its ports are not published.
     """
@@ -248,18 +264,18 @@ class Service:
 
 @dataclass(frozen=True, kw_only=True)
 class Stack:
-    """What a stack should consist of.
+    """The wanted state of a stack, as translated from its Compose file.
 
     Attributes:
-        services: Each comes after those that it depends on.
+        services: The services, each after its dependencies.
         networks: The configuration of each overlay, by name.
-        forward: The forward of the external address as in the API, with the name of its `network`.
-        notes: Where the result differs from Docker's.
-        inactive: The instance names of the services that are left as they are: those of inactive profiles, and those
-            that the command has not named.
-        wants_protection: The stack is to be protected, or to stay so.
-        bound: The volume that remembers each path that is mounted because of `--bind`, by real path.
-        unbound: The names of such volumes whose paths are to be copies again, by real path.
+        forward: The network forward of the fixed address as in the API, with the name of its `network`.
+        notes: Messages on where the result differs from what Docker would do.
+        inactive: The instance names of the services that are left as they are, because their profile is inactive or
+            because the command has named other services.
+        wants_protection: The stack is to become or to stay protected.
+        bound: For each real path that is mounted because of `--bind`, the volume that remembers this choice.
+        unbound: For each real path that is to be copied again, the name of the volume that remembered `--bind`.
     """
 
     owner: Owner

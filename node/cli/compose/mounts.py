@@ -155,7 +155,10 @@ class Mounts:
                 )
 
     def outside_key(self, name: str) -> dict[str, str]:
-        """Return the key for what a service uses outside of the project's directory. Call `of_service` first."""
+        """Return the key OUTSIDE, which lists what a service uses outside of the project's directory.
+
+        Call `of_service` first.
+        """
         uses = self._outside[name].union(f"reads {path}" for path in self._options.inputs)
         return {OUTSIDE: json.dumps(sorted(uses))} if uses else {}
 

@@ -1,7 +1,7 @@
-"""Compare a stack with what its project has, and list the steps in between. The functions are pure.
+"""Compare the wanted stack with the existing objects of its project, and list the steps that make them match.
 
-No step depends on an earlier `up`, other than through the objects and their keys. So after an interruption, the next
-plan has exactly the steps that are left.
+The functions are pure. A plan depends on an earlier `up` only through the objects and their keys. So after an
+interruption, the next plan has exactly the steps that are left.
 """
 
 import json
@@ -49,7 +49,7 @@ _MAX_NAMED_EDITS = 10
 
 @dataclass(frozen=True)
 class Step:
-    """One change of one object. `detail` is for the user, and has no values of keys, which may be secret."""
+    """One change of one object. `detail` is shown to the user, so it omits the values of keys, which may be secret."""
 
     action: Action
     kind: Kind
@@ -70,7 +70,7 @@ def owned_instances(owner: Owner, site: ProjectObjects) -> dict[str, Json]:
 
 
 def other_instances(owner: Owner, site: ProjectObjects) -> dict[str, Json]:
-    """Return the instances that are in a stack but did not come from its Compose file under this name, by name."""
+    """Return, by name, the instances that are in a stack but were not created under that name from its Compose file."""
     in_stack = (found for found in site.instances.values() if found["config"].get(STACK) == owner.stack)
     return {found["name"]: found for found in in_stack if not owner.owns(found) and not found.get("ephemeral")}
 
@@ -82,7 +82,7 @@ def _deletable_instances(owner: Owner, site: ProjectObjects) -> dict[str, Json]:
 
 
 def one_offs(owner: Owner, site: ProjectObjects) -> dict[str, Json]:
-    """Return the temporary containers that run beside a stack, by name."""
+    """Return the temporary containers of `compose run` that belong to a stack, by name."""
     ephemeral = (found for found in site.instances.values() if found.get("ephemeral"))
     return {found["name"]: found for found in ephemeral if found["config"].get(STACK) == owner.stack}
 
@@ -95,7 +95,10 @@ def _is_from_protect(owner: Owner, site: ProjectObjects, forward: Json) -> bool:
 
 
 def own_forwards(owner: Owner, site: ProjectObjects) -> list[Json]:
-    """Return the forwards that `up` keeps in line with the file: its own, or else the first from `protect`."""
+    """Return the network forwards that `up` keeps in line with the Compose file.
+
+    These are the stack's own forwards. If there are none, `up` adopts the first forward from `lxd-node protect`.
+    """
     adopted = [forward for forward in site.forwards if _is_from_protect(owner, site, forward)]
     return list(filter(owner.owns, site.forwards)) or adopted[:1]
 
@@ -107,7 +110,7 @@ def data_volumes(owner: Owner, site: ProjectObjects) -> list[Json]:
 
 
 def resumption(owner: Owner, site: ProjectObjects) -> Resumption:
-    """Return what `down` has noted on a stack's volumes, until an `up` has succeeded."""
+    """Return the protection and address that `down` has noted on a stack's volumes. A successful `up` clears them."""
     for volume in data_volumes(owner, site):
         with suppress(KeyError, TypeError, ValueError):
             is_protected, address = json.loads(volume["config"][RESUME])
@@ -116,7 +119,7 @@ def resumption(owner: Owner, site: ProjectObjects) -> Resumption:
 
 
 def last_mounts(owner: Owner, site: ProjectObjects, volume: Json) -> list[tuple[str, str]]:
-    """Return (service, path) for each mount of a volume: by an instance, or by one that `down` has deleted."""
+    """Return (service, path) for each mount of a volume, including the mounts of instances that `down` has deleted."""
     instances = {found["config"].get(SERVICE, name): found for name, found in owned_instances(owner, site).items()}
     mounts = []
     with suppress(TypeError, ValueError):
@@ -134,7 +137,7 @@ def _volume_of(device: Mapping[str, str]) -> str:
 
 
 def present_address(owner: Owner, site: ProjectObjects, services: Collection[str]) -> str:
-    """Return the external address that a stack has, or that its `services` had when they were backed up, or ""."""
+    """Return the fixed address that a stack has, or that its `services` had when they were backed up, or ""."""
     forwarded = [forward["listen_address"] for forward in own_forwards(owner, site)]
     configs = (instance["config"] for instance in owned_instances(owner, site).values())
     recorded = [config.get(ADDRESS) for config in configs if config.get(SERVICE) in services]
@@ -148,7 +151,7 @@ def is_protected(owner: Owner, site: ProjectObjects) -> bool:
 
 
 def merged(service: Service, instance: Json) -> Json:
-    """Return an instance's `config` and `devices` as the file wants them, with those that the user has added."""
+    """Return an instance's wanted `config` and `devices`: the entries from the Compose file, plus the user's own."""
     config = instance["config"]
     result = {}
     for part, record, wanted in (("config", KEYS, service.config), ("devices", DEVICES, service.devices)):
@@ -159,7 +162,7 @@ def merged(service: Service, instance: Json) -> Json:
 
 
 def differences(service: Service, instance: Json) -> list[str]:
-    """Return the keys that have to change, and `device NAME` for such devices."""
+    """Return the names of the instance's keys that have to change, and `device NAME` for each device that has to."""
     wanted = merged(service, instance)
     names = []
     for part, prefix in (("config", ""), ("devices", "device ")):
@@ -170,7 +173,7 @@ def differences(service: Service, instance: Json) -> list[str]:
 
 
 def patch(service: Service, instance: Json) -> Json:
-    """Return only the `config` and `devices` that have to change. Those that have to go are empty."""
+    """Return only the `config` and `devices` entries that have to change. An entry to be removed has an empty value."""
     wanted = merged(service, instance)
     return {
         part: {
@@ -212,7 +215,7 @@ def kept_volumes(stack: Stack, site: ProjectObjects) -> list[Json]:
 
 
 def members(stack: Stack, site: ProjectObjects) -> set[str]:
-    """Return the members that have a part of a stack. With none, the cluster may choose."""
+    """Return the members that have a part of a stack. If the set is empty, the cluster may choose any member."""
     parts = [*owned_instances(stack.owner, site).values(), *kept_volumes(stack, site)]
     parts += [site.volumes[volume.name] for volume in stack.bound.values() if volume.name in site.volumes]
     found = {part["location"] for part in parts}
@@ -325,14 +328,14 @@ def _pull_steps(stack: Stack, site: ProjectObjects) -> list[Step]:
 
 
 def mounted_paths(volume: str, devices: Devices) -> list[str]:
-    """Return the paths in a writable copy that some devices mount, relative to its top."""
+    """Return the paths in a writable copy that `devices` mount, relative to the top of the copy."""
     top = f"custom/{volume}/{FILES}"
     sources = (device.get("source", "") for device in devices.values())
     return [source[len(top) + 1 :] for source in sources if edits.is_within(source, top)]
 
 
 def sees_edits(volume: Volume, devices: Devices) -> bool:
-    """Return whether some devices mount a file that is about to be edited."""
+    """Return whether `devices` mount a file of `volume` to which a local edit is about to be applied."""
     mounted = mounted_paths(volume.name, devices)
     changes = volume.comparison.edits if volume.comparison else []
     return any(edits.is_within(edit.path, path) for path in mounted for edit in changes)
@@ -391,8 +394,9 @@ def up(stack: Stack, site: ProjectObjects, *, remove_orphans: bool = False) -> l
     """Return the steps that bring up a stack, in their order.
 
     Raises:
-        Refused: A name belongs to something else, what must be on one member is on several, an orphan has
-            the data of a new service, or a service would lose its data for a new copy.
+        Refused: A name belongs to an object outside of the stack. Or objects that must be on one member are on several.
+            Or the instance of a removed service has the data of a new service. Or a new copy of local files would
+            replace a service's data.
     """
     problems = _conflicts(stack, site) + _abandoned_copies(stack, site)
     problems += [] if remove_orphans else _second_writers(stack, site)
@@ -493,9 +497,9 @@ def _all_forwards(owner: Owner, site: ProjectObjects) -> list[Json]:
 
 
 def networks_in_use(owner: Owner, site: ProjectObjects) -> dict[str, list[str]]:
-    """Return the names of the instances, profiles and forwards that keep each of a stack's networks, by network.
+    """Return, for each network of a stack, the instances, profiles and forwards that prevent its deletion.
 
-    Deleting a network would delete the forwards that the user has added to it.
+    Forwards count because deleting a network would delete the forwards that the user has added to it.
     """
     own = _all_forwards(owner, site)
     instances = _deletable_instances(owner, site)
@@ -524,7 +528,9 @@ def _cleanup(owner: Owner, site: ProjectObjects, *, with_data: bool) -> list[Ste
 def down(owner: Owner, site: ProjectObjects, *, with_data: bool, external: Collection[str] = ()) -> list[Step]:
     """Return the steps that delete a stack, in their order.
 
-    Volumes with data are deleted only `with_data`, and never the `external` ones, even if the stack has created them.
+    Args:
+        with_data: Also delete the volumes that hold data.
+        external: The volumes that are never deleted, even if the stack has created them.
     """
     site = replace(site, volumes={name: volume for name, volume in site.volumes.items() if name not in external})
     return [

@@ -39,7 +39,7 @@ def check_added(added: Iterable[str]) -> dict[str, str]:
 
 
 def capabilities(dropped: Iterable[str], added: Iterable[str]) -> dict[str, str]:
-    """Return the keys for a `cap_drop`, which takes from Docker's default set. `cap_add` wins over it."""
+    """Return the keys for `cap_drop`, which removes capabilities from Docker's default set. `cap_add` overrides it."""
     names = _names(dropped)
     kept = set[str]() if _ALL in names else set(_DOCKER_CAPABILITIES - names)
     kept |= {name.upper().removeprefix("CAP_") for name in added}.intersection(CAPABILITIES)

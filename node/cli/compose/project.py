@@ -22,11 +22,11 @@ _DEFAULT_GRACE = 10
 _BUSY_TIMEOUT = 60.0
 """Seconds for which a request is repeated while its instance is being started or stopped by someone else."""
 POLL_INTERVAL = 0.25
-"""Seconds between two looks at an instance. Events need a WebSocket, which this client does not speak."""
+"""Seconds between two polls of an instance. This client polls because it cannot open a WebSocket for events."""
 
 
 def while_busy(request: Callable[[], T]) -> T:
-    """Send a request, and repeat it while an automatic restart has its instance."""
+    """Send a request, and repeat it for as long as the instance is busy with an automatic restart."""
     deadline = time.monotonic() + _BUSY_TIMEOUT
     while True:
         try:
@@ -79,7 +79,7 @@ class Project:
         self.client.request("PATCH", url, {"config": keys})
 
     def pull(self, reference: str) -> str:
-        """Download the image that a reference names now, unless the project has it. Return its fingerprint."""
+        """Download the current image of a reference, unless the project has it, and return its fingerprint."""
         body = {"source": image_source(reference)}
         return str(self.run(f"Pulling {reference}", self.url("images"), body)["fingerprint"])
 
@@ -118,7 +118,10 @@ class Project:
         return state["status"] == "Stopped" and not (state.get("failure") or {}).get("is_restarting")
 
     def delete_one_off(self, name: str) -> None:
-        """Kill and delete a one-off container, if it still exists. The daemon deletes one that has run."""
+        """Kill and delete a temporary container of `compose run`, if it still exists.
+
+        If the container has run, the daemon deletes it.
+        """
         url = self.url("instances", name)
         with suppress(ApiError):  # It is stopped or gone. Otherwise, the deletion reports the problem.
             self.client.request("PUT", self.url("instances", name, "state"), {"action": "stop", "force": True})
@@ -130,7 +133,7 @@ class Project:
                 raise
 
     def observe(self) -> ProjectObjects:
-        """Return what the project has."""
+        """Fetch and return the existing objects of the project."""
         owns = self.owner.owns
         server = self.client.request("GET", "/1.0")
         is_clustered = server["environment"]["server_clustered"]

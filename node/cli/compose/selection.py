@@ -42,7 +42,7 @@ _NOT_IN_ONE_OFF = ("boot.", "healthcheck.", "oci.command", ADDRESS, DEPENDS_ON)
 
 
 def with_dependencies(services: Sequence[Service], names: Collection[str]) -> set[str]:
-    """Return some names, and those of all services that they need. Each of `services` comes after its dependencies."""
+    """Return `names` plus the names of all their dependencies. `services` must list each after its dependencies."""
     found = set(names)
     for service in reversed(services):
         if service.name in found:
@@ -51,7 +51,7 @@ def with_dependencies(services: Sequence[Service], names: Collection[str]) -> se
 
 
 def with_restarted_dependents(services: Sequence[Service], names: Collection[str]) -> set[str]:
-    """Return some names, and those of the services that `depends_on` restarts with them."""
+    """Return `names` plus the names of the services that `depends_on` restarts together with the named services."""
     found = set(names)
     for service in services:
         if not service.is_job and any(
@@ -69,7 +69,7 @@ def check_names(known: Collection[str], names: Collection[str]) -> None:
 
 
 def named(stack: Stack, site: ProjectObjects, names: Collection[str], *, with_needed: bool) -> Stack:
-    """Return the part of a stack for the services with some names, or all of it if there are no names."""
+    """Return the part of a stack that the named services need, or the whole stack if `names` is empty."""
     if not names:
         instances = {service.instance for service in stack.services}
         return replace(stack, forward=_narrowed_forward(stack, site, instances, stack.inactive))
@@ -79,7 +79,7 @@ def named(stack: Stack, site: ProjectObjects, names: Collection[str], *, with_ne
 
 
 def narrowed(stack: Stack, site: ProjectObjects, services: Sequence[Service]) -> Stack:
-    """Return a stack with only some services and what they use. The other services and their ports are left alone."""
+    """Return `stack` reduced to `services` and what they use. The other services and their ports are left alone."""
     instances = {service.instance for service in services}
     left = {service.instance for service in stack.services} - instances
     started = {service.instance for service in services if not service.stays_stopped}
@@ -109,10 +109,10 @@ def _narrowed_forward(stack: Stack, site: ProjectObjects, instances: Set[str], l
 
 
 def for_run(stack: Stack, site: ProjectObjects, service: Service, instance: str, *, with_needed: bool) -> Stack:
-    """Return the part of a stack that `compose run` needs. Its last service is the one-off with the name `instance`.
+    """Return the part of a stack that `compose run` needs. Its last service is the temporary container `instance`.
 
-    A service that has no instance gets a stopped one if nothing else would mount its data. Only then is that data
-    moved, replicated and backed up with the stack.
+    If the service has no instance and nothing else would mount its data, the service gets a stopped instance. Without
+    that instance, the data would not be moved, replicated and backed up with the stack.
     """
     needed = with_dependencies(stack.services, service.after) if with_needed else set()
     services = [found for found in stack.services if found.name in needed]
@@ -163,7 +163,7 @@ def as_one_off(stack: Stack, service: Service, instance: str) -> Service:
 
 
 def as_deployed(owner: Owner, site: ProjectObjects) -> Stack:
-    """Return a stack with the services that have instances, and with only what their start needs."""
+    """Build a `Stack` from the existing instances, with only the information that is needed to start them."""
     instances = list(plan.owned_instances(owner, site).values())[::-1]
     dependencies = [_recorded_dependencies(instance) for instance in instances]
     services = []

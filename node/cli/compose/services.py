@@ -72,7 +72,10 @@ def _report(target: Target, verb: str, services: Sequence[Service]) -> None:
 @click.argument("services", nargs=-1)
 @with_target
 def start(target: Target, services: tuple[str, ...]) -> None:
-    """Start SERVICES with those that they depend on, or all. Changes of the Compose file need "up" instead."""
+    """Start SERVICES and their dependencies, or all services.
+
+    To apply changes of the Compose file, use "up" instead.
+    """
     stack, site = _observe(target, services)
     starts = _to_start(target, stack, site, services)
     _carry_out(target, stack, site, (), starts)
@@ -83,12 +86,15 @@ def start(target: Target, services: tuple[str, ...]) -> None:
 @click.argument("services", nargs=-1)
 @with_target
 def stop(target: Target, services: tuple[str, ...]) -> None:
-    """Stop SERVICES, or all, each before those that it depends on. They keep their instances and their data."""
+    """Stop SERVICES, or all services.
+
+    Each service is stopped before the services that it depends on. The instances and their data are kept.
+    """
     stop_services(target, services)
 
 
 def stop_services(target: Target, services: Sequence[str]) -> None:
-    """Stop the services with some names, or all if there are no names, and report that."""
+    """Stop the named services, or all services if `services` is empty, and print what was stopped."""
     stack, site = _observe(target, services)
     stops = [service for service in stack.services if not services or service.name in services]
     _carry_out(target, stack, site, stops, ())
@@ -99,9 +105,11 @@ def stop_services(target: Target, services: Sequence[str]) -> None:
 @click.argument("services", nargs=-1)
 @with_target
 def restart(target: Target, services: tuple[str, ...]) -> None:
-    """Stop and start SERVICES, or all. Changes of the Compose file need "up" instead.
+    """Stop and start SERVICES, or all services.
 
-    A running service that has "restart: true" in its depends_on is restarted with the service that it names there.
+    If a running service depends on a restarted service with "restart: true" in its depends_on, it is restarted too.
+
+    To apply changes of the Compose file, use "up" instead.
     """
     stack, site = _observe(target, services)
     dependents = selection.with_restarted_dependents(stack.services, services).difference(services)
@@ -122,7 +130,7 @@ def restart(target: Target, services: tuple[str, ...]) -> None:
 @click.argument("services", nargs=-1)
 @with_target
 def ps(target: Target, with_one_offs: bool, style: str, services: tuple[str, ...]) -> None:
-    """List SERVICES or all, with their instances, their health, and where outside clients reach them.
+    """List SERVICES, or all services, with their instances, their health, and where outside clients reach them.
 
     Services that have stopped are listed too.
     """
@@ -188,7 +196,7 @@ def _parse_tail(_context: click.Context, _option: click.Parameter, value: str) -
 @click.argument("services", nargs=-1)
 @partial(with_target, without=["-f"])
 def logs(target: Target, follow: bool, tail: int | None, services: tuple[str, ...]) -> None:
-    """Print the output of SERVICES, or of all, with the service's name before each line."""
+    """Print the output of SERVICES, or of all services, with the service's name before each line."""
     project = target.project
     instances = target.instances(_observe(target, services)[1], services)
     results: queue.SimpleQueue[ApiError | None] = queue.SimpleQueue()

@@ -27,7 +27,7 @@ _TMPFS_SWITCHES = {"rw": "ro", "exec": "noexec", "suid": "nosuid"}
 
 
 def only(given: Mapping[str, Any], *known: str) -> None:
-    """Raise ValueError naming the keys of a mapping that are not `known`, other than extensions and empty ones."""
+    """Raise ValueError if a mapping has keys that are not `known`. Extensions and empty settings are ignored."""
     unknown = [key for key, value in given.items() if key not in known and not key.startswith("x-") and value]
     if unknown:
         remedy = alternative(unknown, f"Use only: {', '.join(known)}")
@@ -51,12 +51,12 @@ def size(text: object) -> int:
 
 
 def listed(value: Any) -> list[Any]:
-    """Return a setting that is a list, a single text or unset as a list."""
+    """Return the value of a setting as a list. The value may be a list, a single string, or unset."""
     return [value] if isinstance(value, str) else list(value or ())
 
 
 def port(entry: Json | str | int) -> Port:
-    """Return an entry of `ports`."""
+    """Parse an entry of a service's `ports`."""
     if isinstance(entry, dict):
         only(entry, "target", "published", "protocol", "host_ip", "mode", "name", "app_protocol")
         host = str(entry.get("published") or "")
@@ -270,7 +270,7 @@ profiles restart secrets tmpfs volumes""".split()
 _SATISFIED = ("expose", "shm_size", "stdin_open", "tty")
 """A network reaches all ports, /dev/shm has no size of its own, and the console is a terminal."""
 DEFAULTS = {"oci.dns.embedded": "true", "oci.init": "false"}
-"""Docker's defaults, where the daemon has others."""
+"""The keys that give an instance Docker's defaults, where the daemon's defaults are different."""
 
 
 def simple_settings(service: Json) -> Iterator[str]:
@@ -284,7 +284,7 @@ def simple_settings(service: Json) -> Iterator[str]:
 
 
 def without_effect(service: Json) -> list[str]:
-    """Return the settings of a service that are too common to refuse, although nothing corresponds to them."""
+    """Return a service's settings that are accepted but ignored. They are too common in Compose files to refuse."""
     parts = (("logging", "options"), ("healthcheck", "start_interval"))
     found = [f"{name}.{part}" for name, part in parts if (service.get(name) or {}).get(part)]
     policy = (service.get("deploy") or {}).get("restart_policy") or {}
@@ -292,7 +292,7 @@ def without_effect(service: Json) -> list[str]:
 
 
 def translate(name: str, value: Any) -> Keys:
-    """Return the keys for a setting that depends on nothing else."""
+    """Return the instance keys for a Compose setting that can be translated without looking at other settings."""
     if name not in _TRANSLATIONS:
         remedy = alternative([name], 'Remove it, and look for an instance key to add with "lxc config set" afterwards')
         raise ValueError(f"not supported. {remedy}")

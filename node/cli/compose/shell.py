@@ -1,8 +1,8 @@
-"""The commands `compose exec` and `compose run`, which run a command as a service's application would see it.
+"""The commands `compose exec` and `compose run`, which run a command in the environment of a service's application.
 
-Both leave the streams and the terminal to `lxc exec`. So the main process of the container of `run` only waits, and
-the command runs beside it. Rejected: the command as the main process, whose console would merge its errors into its
-output, and so corrupt a database dump.
+Both commands leave the streams and the terminal to `lxc exec`. In the temporary container of `run`, the main process
+therefore only waits, and the command runs beside it. Rejected: running the command as the main process. The console
+would merge the command's errors into its output, which would corrupt a database dump.
 """
 
 import json
@@ -103,9 +103,10 @@ def run(
     service: str,
     command: tuple[str, ...],
 ) -> None:
-    """Run COMMAND, or the service's own, in a temporary container with the image, networks and volumes of SERVICE.
+    """Run COMMAND in a temporary container that has the image, networks and volumes of SERVICE.
 
-    The container has neither the service's name nor its ports. It is deleted afterwards, or when the stack moves.
+    Without COMMAND, the service's own command runs. The container has neither the service's name nor its ports. The
+    container is deleted when the command ends, or when the stack moves to another member.
     """
     project = target.project
     name = f"{project.owner.instance_name(service)[:52]}-run-{secrets.token_hex(3)}"

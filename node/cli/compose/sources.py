@@ -106,9 +106,9 @@ def fields(node: yaml.Node | None, _within: Sequence[yaml.Node] = ()) -> dict[st
 
 
 def without_name(path: Path) -> str:
-    """Return the text of a Compose file with `name` as an extension, because version 1 refuses that key.
+    """Return the text of a Compose file with the key `name` turned into an extension, since Compose 1 refuses `name`.
 
-    Removing the line instead could give the lines after it another meaning than they have for `find`.
+    The line is not simply removed, because the following lines could then mean something else than they do for `find`.
     """
     text = read(path)
     mappings = (document for document in parse(path) if isinstance(document, yaml.MappingNode))
@@ -126,7 +126,10 @@ def external_volumes(path: Path) -> Iterator[str]:
 
 
 def find(reader: Reader, paths: Sequence[Path]) -> Iterator[Source]:
-    """Yield the existing files that Compose reads for some Compose files, in any profile, each before it is opened."""
+    """Yield the existing files that Compose reads for the Compose files `paths`, in any profile.
+
+    Each file is yielded before this function opens it.
+    """
     variables = reader.env_files or (reader.directory / ".env",)
     search = _Search(replace(reader, env_files=()), set())
     return search.project(paths, reader.directory, variables)

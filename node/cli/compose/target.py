@@ -27,7 +27,7 @@ class Target:
     files: Callable[[], Files]
 
     def instances(self, site: ProjectObjects, services: Sequence[str] = ()) -> list[Json]:
-        """Return the instances of some services, or of all by name. Raises ApiError if a service has none."""
+        """Return the instances of `services`, or all sorted by name. Raises ApiError if a service has none."""
         found = plan.owned_instances(self.project.owner, site).values()
         owned = {instance["config"].get(SERVICE, instance["name"]): instance for instance in found}
         for name in services:

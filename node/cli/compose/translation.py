@@ -1,7 +1,8 @@
-"""Translate a normalized Compose document into a `Stack`, or refuse it with all of its problems.
+"""Translate a normalized Compose document into a `Stack`, or refuse the document with all of its problems.
 
-Nothing here has an effect. An instance's addresses are known only once it exists, and an image's `VOLUME` paths only
-once it is pulled. Until then they are left out, so `up` translates again after creating the instances.
+The translation has no side effects. An instance's addresses are known only once the instance exists, and an image's
+`VOLUME` paths only once the image is pulled. Until then they are left out, so `up` translates again after creating the
+instances.
 """
 
 import json

@@ -40,12 +40,12 @@ def refuse(problems: Iterable[str]) -> None:
 
 
 def has_nested_default(text: str) -> bool:
-    """Return whether a text has something like `${A:-${B}}`, whose default version 1 ends at the first brace."""
+    """Return whether a text has a nested default such as `${A:-${B}}`. Compose 1 ends that at the first `}`."""
     return any("$" in default or "{" in default for default in _DEFAULT.findall(text))
 
 
 def file_problems(files: Iterable[Source]) -> Iterator[str]:
-    """Yield the problems in the files of a stack. Its own files of variables come first."""
+    """Yield the places in a stack's files that Compose 1 would misread. The stack's files of variables come first."""
     outer: set[str] = set()
     for source in files:
         if source.kind == "compose":
