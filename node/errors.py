@@ -55,7 +55,7 @@ class TooLarge(NodeError):
 
 
 class CommandRefused(NodeError):
-    """A guest has not run a command. The message is the guest's, and may quote the command."""
+    """A guest has refused to run a command. The message comes from the guest, and may quote the command."""
 
 
 class CommandFailed(NodeError):
@@ -87,17 +87,17 @@ class Unavailable(NodeError):
 class NoSpace(NodeError):
     """A pool has no room for a replica (HTTP 507).
 
-    This passes between members. The message is "<bytes> <pool name>", with an upper bound of the pool's free space once
-    the refused transfer is deleted.
+    One member sends this error to another. The message is "<bytes> <pool name>", where <bytes> is an upper bound of the
+    pool's free space once the refused transfer is deleted.
     """
 
 
 class Superseded(NodeError):
-    """The object has changed while the work waited, so that it no longer applies here. It may have moved away."""
+    """The work no longer applies, because its object changed, or moved to another member, while the work waited."""
 
 
 def not_found(noun: str, name: str) -> NotFound:
-    """Return LXD's error for a missing object, such as a "Storage pool". Only its remedy has the name."""
+    """Return LXD's error for a missing object, such as a "Storage pool". `name` appears only in the error's remedy."""
     return NotFound(with_remedy(f"{noun} not found", f'Check the name "{name}"'))
 
 
@@ -113,7 +113,7 @@ def has_moved(noun: str, name: str) -> Superseded:
 
 
 def was_renamed(noun: str, old: str, new: str) -> Superseded:
-    """Return the error for a request that has waited while the object that it names got another name."""
+    """Return the error for a request whose object was renamed while the request waited."""
     return Superseded(f"{noun} '{old}' has just been renamed to '{new}'. Repeat the command")
 
 

@@ -129,7 +129,7 @@ class Node:
 
     @cached_property
     def sagas(self) -> Sagas:
-        """The runner of work that has several commits."""
+        """The runner of sagas: work of several commits that is completed or rolled back after a crash."""
         return Sagas(self.local_state, self.locks, self.ready)
 
     @cached_property

@@ -1,4 +1,4 @@
-"""Order a certificate with lego. Its files are temporary, because any member may place the next order."""
+"""Order a certificate with the ACME client lego. lego's files are temporary, since any member may order next time."""
 
 import os
 import re
@@ -16,7 +16,7 @@ from lxdnode.node.settings.acme import AcmeSettings
 from lxdnode.node.tls.keypair import KeyPair
 
 TIMEOUT = 3600.0
-"""Seconds for an order. Some DNS providers need most of that to publish a record."""
+"""Seconds that a certificate order may take. Some DNS providers need most of that time to publish a record."""
 MISSING = "ACME needs the program lego, which is not installed"
 INSTALL = "Run on every member: apt install lego"
 _LOG_PREFIX = re.compile(r"\d{4}/\d\d/\d\d \d\d:\d\d:\d\d ")

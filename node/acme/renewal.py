@@ -39,14 +39,14 @@ _MEMBER_TIMEOUT = 30.0
 
 
 class OpenOrder(msgspec.Struct, frozen=True):
-    """The leader's request to answer HTTP-01 challenges on `address`, or without a `thumbprint`, to stop."""
+    """The leader's request to answer HTTP-01 challenges on `address`. Without `thumbprint`, a request to stop."""
 
     thumbprint: str = ""
     address: str = ""
 
 
 class Acme:
-    """Keeps the ACME certificate in the database current. `Endpoints` presents it."""
+    """Keeps the ACME certificate in the database current. `Endpoints` presents that certificate to clients."""
 
     def __init__(self, node: Node) -> None:
         self._node = node

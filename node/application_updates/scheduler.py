@@ -31,7 +31,10 @@ _KEY = "updates.schedule"
 
 
 class UpdateScheduler:
-    """Runs the updates that are due. Those of one project run in turn, so that its replicas do not stop together."""
+    """Runs the container updates that are due.
+
+    The updates of one project run one after another, so that redundant containers do not all stop at once.
+    """
 
     def __init__(self, node: Node, updater: Updater) -> None:
         self._node = node

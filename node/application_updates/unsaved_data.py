@@ -13,7 +13,7 @@ _MAX_DIRECTORIES = 10_000
 
 
 def first_unsaved(root: Root, volumes: Iterable[str], devices: Devices) -> str:
-    """Return the first of `volumes` with a file that is on no disk device, or "". Blocks.
+    """Return the first path in `volumes` that holds a file which is on no disk device, or "". This call blocks.
 
     Args:
         root: The root file system without the container's mounts.

@@ -1,8 +1,10 @@
-"""Replace the image of an application container, and return to the old one unless the new one proves healthy.
+"""Replace the image of an application container, and return to the old image unless the new one proves healthy.
 
-An update holds the locks of the container, and of the volumes that a rollback restores, from its stop to the verdict.
+From the stop of the container until the result is known, an update holds the locks of the container and of the volumes
+that a rollback would restore.
+
 After a crash, the next daemon process continues from the phase in the intent record. Rejected: always rolling back
-then. The new version may have been serving for as long as the daemon was down, and may have converted its data.
+after a crash. The new version may have been serving while the daemon was down, and may have converted its data.
 """
 
 import time
@@ -74,10 +76,11 @@ class UpdateRequest:
 
     Attributes:
         reference: The image to change to, or "" for the container's own tag.
-        fingerprint: An image of the project to change to instead, for which no registry is asked.
-        change: Returns the new settings, as for `Lifecycle.update`. They take effect together with the new image, and
-            are rolled back with it. If there is no new image, they are not applied.
-        rollback_volumes: Like the key `updates.rollback_volumes`, which also applies. Likewise `discard_data`.
+        fingerprint: An image of the project to change to instead. No registry is asked in that case.
+        change: Returns the new settings, as for `Lifecycle.update`. The settings take effect together with the new
+            image, and are rolled back with it. If there is no new image, they are not applied.
+        rollback_volumes: Has the effect of the key `updates.rollback_volumes`, which also applies.
+        discard_data: Has the effect of the key `updates.discard_data`, which also applies.
         restricted: A restricted client has asked, so the registry may not be at an internal address.
         is_scheduled: Skip an image that has already failed.
         report: Receives a description of each step.
@@ -109,7 +112,7 @@ class Updater:
     health: HealthMonitor
 
     def check(self, id: str, request: UpdateRequest) -> None:
-        """Raise Invalid or Forbidden if a container cannot be updated, whatever the registry has."""
+        """Raise Invalid or Forbidden if a container cannot be updated, no matter which image the registry has."""
         instance = self._get(id)
         live = self.lifecycle.runner.live(id)
         has_reference = request.reference or request.fingerprint or instance.config.get(REFERENCE_KEY)
@@ -127,14 +130,14 @@ class Updater:
         _volumes_to_save(self.node.store.view(), instance, request)
 
     async def update(self, id: str, request: UpdateRequest) -> str:
-        """Fetch a container's tag, and change to its image if that is another.
+        """Fetch the current image of a container's tag, and switch the container to that image if it differs.
 
         Returns:
             The name of the snapshot that has the old version, or "" if there was nothing to do.
 
         Raises:
-            UpdateFailed: The update was begun. The message says whether the old version is back.
-            NodeError: Nothing was changed.
+            UpdateFailed: The update failed after it had begun. The message says whether the old version is back.
+            NodeError: The update failed before anything was changed.
         """
         await self.node.wait_until_ready()
         self.check(id, request)
@@ -375,7 +378,7 @@ class Updater:
             await trio.sleep_forever()
 
     async def record(self, id: str, requestor: str, error: str = "", intent: UpdateIntent | None = None) -> None:
-        """Record the result of an update. Without `intent`, the container was left alone."""
+        """Record the result of an update. `intent` is None if the update did not touch the container."""
         write = partial(_record, id=id, error=error[:_MAX_ERROR_LENGTH], intent=intent)
         request = f"update the image of {self.reports.name(id)}"
         await self.node.store.transact_until_committed(write, requestor=requestor, request=request)

@@ -1,9 +1,9 @@
 """Accounts: people who log in to the web UI with a password, and optionally with a TOTP code as a second factor.
 
-An account is an identity like any other, with its roles in groups. Only its person knows the password, which is set
-through an invitation. The page generates the TOTP key, so that no response contains it.
+An account is an identity like any other, and gets its roles through groups. Only the account's owner knows the
+password, which is set through an invitation. The web UI generates the TOTP key, so that no response contains the key.
 
-The functions that hash take a tenth of a second and 64 MiB. `PasswordLogins` calls them in worker threads.
+The functions that hash a password take a tenth of a second and 64 MiB. `PasswordLogins` calls them in worker threads.
 """
 
 import base64
@@ -37,7 +37,7 @@ from lxdnode.node.store.tables import Tx, View
 INVITATION_LIFETIME = 3 * 86400.0
 """Seconds for which an invitation can be used."""
 SUSPICIOUS_WRONG_CODES = 5
-"""The value of `Credentials.wrong_codes` that raises a warning. It then stays until the password changes."""
+"""The number of wrong second-factor codes that raises a warning. The warning stays until the password changes."""
 _NAME = re.compile(r"[a-z0-9][a-z0-9._@+-]{0,99}")
 _TOTP_STEP = 30
 _MIN_KEY_SIZE = 16
@@ -52,7 +52,7 @@ def author_of(id: str) -> str:
 
 
 def find(view: View, name: str) -> str | None:
-    """Return the ID of the account with a name, in any case, or None."""
+    """Return the ID of the account with this name, ignoring upper and lower case, or None."""
     return next((id for id, record in view.all(IDENTITIES, PASSWORD) if record.name == name.lower()), None)
 
 
@@ -118,7 +118,7 @@ def hash_password(password: str) -> str:
 
 
 def is_password(password: str, password_hash: str) -> bool:
-    """Return whether a password has a hash. An empty hash matches nothing, but takes as long."""
+    """Return whether a password matches a hash. An empty hash matches nothing, but takes just as long to check."""
     if not password_hash:
         hash_password(password)
         return False
@@ -132,7 +132,7 @@ def is_password(password: str, password_hash: str) -> bool:
 
 
 def step_of(totp_key: str, code: str, now: float) -> int:
-    """Return the time step for which an app shows `code`, or 0 unless that is within one step of the Unix time `now`.
+    """Return the TOTP time step in which `code` is valid, or 0 if that is not within one step of the Unix time `now`.
 
     Raises:
         Invalid: `totp_key` is not the base32 form of a key.
@@ -151,7 +151,7 @@ def step_of(totp_key: str, code: str, now: float) -> int:
 
 
 def with_second_factor(credentials: Credentials, totp_key: str, code: str) -> Credentials:
-    """Return credentials with a new TOTP key, or raise Invalid unless `code` shows that an app has it."""
+    """Return credentials with a new TOTP key. Raises Invalid unless `code` proves that the user's app has the key."""
     step = step_of(totp_key, code, time.time())
     if not step:
         raise Invalid("The code is wrong. Enter the one that your app shows now, and check the clocks")
@@ -159,17 +159,17 @@ def with_second_factor(credentials: Credentials, totp_key: str, code: str) -> Cr
 
 
 def new_recovery_codes() -> list[str]:
-    """Return a set of recovery codes. Each has 20 digits, which a phone's keypad for codes can type."""
+    """Generate a set of recovery codes. Each code has 20 digits, so that a phone's numeric keypad can type it."""
     return ["-".join(f"{secrets.randbelow(10**5):05}" for _ in range(4)) for _ in range(_RECOVERY_CODES)]
 
 
 def recovery_hash(code: str) -> str:
-    """Return what is stored for a recovery code, however its digits are separated."""
+    """Return the hash to store for a recovery code. Separators between the digits are ignored."""
     return logins.hash_of(code.replace("-", "").replace(" ", ""))
 
 
 def use_code(credentials: Credentials, code: str, now: float) -> Credentials | None:
-    """Return credentials in which a code from the app or a recovery code is used up, or None if it is not valid."""
+    """Return credentials in which a TOTP code or a recovery code is marked as used, or None if the code is invalid."""
     count = credentials.wrong_codes if credentials.wrong_codes >= SUSPICIOUS_WRONG_CODES else 0
     step = step_of(credentials.totp_key, code, now)
     if step > credentials.last_step:

@@ -1,7 +1,8 @@
-"""Keep a client from reaching volumes, profiles, images and stacks through an instance that it controls.
+"""Keep a client from reaching volumes, profiles, images and stacks through an instance that the client controls.
 
-This compares records instead of requests, so it covers copies, imports and restores too. A move to another member
-changes no disk, and is committed by that member, so its request is checked with `may_attach` instead.
+The checks look at the records that a transaction writes instead of at requests, so they also cover copies, imports and
+restores. A move to another member is the exception: it changes no disk, and the other member commits it. The request
+for a move is therefore checked with `may_attach`.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -53,7 +54,11 @@ def check_transaction(tx: Tx) -> None:
 
 
 def may_attach(view: View, allows: Callable[[Entitlement, str], bool], project: str) -> bool:
-    """Return whether a client may attach volumes in a project. `allows` tells whether it has an entitlement in one."""
+    """Return whether a client may attach volumes in a project.
+
+    Args:
+        allows: Returns whether the client has an entitlement in a project.
+    """
     owner = effective_project(view, project, VOLUMES_FEATURE)
     return allows(Entitlement.EDIT_VOLUMES, project) or allows(Entitlement.EDIT_VOLUMES, owner)
 
@@ -68,7 +73,10 @@ def check_shared_alias(tx: Tx, project: str, alias: str, owners: Iterable[str]) 
 
 
 def check_chosen_uuid(tx: Tx) -> None:
-    """Raise Forbidden for a restricted client. A UUID decides which instance is the original of a deleted one."""
+    """Raise Forbidden if the client is restricted, because such a client may not choose an instance's UUID.
+
+    The UUID decides which instance takes the place of a deleted instance.
+    """
     if origin.get().account is not None and not tx.is_mandatory:
         raise Forbidden("not authorized: only an administrator can choose a volatile.uuid. Leave that key as it is")
 

@@ -1,7 +1,8 @@
-"""The common roles, which one request grants or revokes.
+"""The common roles, such as viewer or operator, each of which can be granted or revoked with a single request.
 
-Only groups hold permissions, so each granted role is an ordinary group with that one permission. It is known by its
-description, and an unused one is deleted with the next change. Once someone edits such a group, it is left alone.
+Only groups hold permissions, so each granted role is an ordinary group with that one permission. Such a group is
+recognized by its description, and is deleted with the next change once it is unused. If someone edits the group, this
+module leaves it alone from then on.
 """
 
 import itertools
@@ -32,7 +33,10 @@ _DESCRIPTION = "Holds a granted role"
 
 
 class Holder(NamedTuple):
-    """An identity or, without `entry`, a group of the identity provider, with the IDs of the groups that it is in."""
+    """Someone who can have roles, with the IDs of their groups.
+
+    This is an identity or, if there is no `entry`, a group of the identity provider.
+    """
 
     name: str
     groups: list[str]
@@ -40,7 +44,7 @@ class Holder(NamedTuple):
 
 
 class Grant(NamedTuple):
-    """A role that someone has. `group` is "" if `revoke` can end it, and otherwise names the group that gives it."""
+    """A role that someone has. `group` names the group that gives the role, or is "" if `revoke` can end the role."""
 
     holder: Holder
     role: str

@@ -1,6 +1,6 @@
-"""All identities in one form: OIDC users, accounts, client certificates, and the trust tokens of pending certificates.
+"""One view of all identities: OIDC users, accounts, client certificates, and the tokens of pending certificates.
 
-A certificate that has only the access of its groups is a trust store entry that is restricted to no project.
+A certificate that gets access only through its groups is stored as a restricted trust store entry without projects.
 """
 
 import time
@@ -22,7 +22,7 @@ FINE_GRAINED = "Client certificate"
 
 
 class KnownIdentity(NamedTuple):
-    """An identity. One with the method `tls` has a `certificate` or, while it is pending, a `token`."""
+    """An identity that the cluster knows. A `tls` identity has a `certificate` or, while it is pending, a `token`."""
 
     method: str
     id: str
@@ -49,7 +49,10 @@ class KnownIdentity(NamedTuple):
 
     @property
     def trusted_name(self) -> str:
-        """What an administrator can call it by, apart from its ID, or "". OIDC users choose their own names."""
+        """The name by which an administrator can safely refer to the identity instead of its ID, or "".
+
+        The display name of an OIDC user does not qualify, because the user chooses it.
+        """
         return self.record.email if self.method == OIDC else self.name
 
     @property
@@ -80,7 +83,7 @@ def get(view: View, method: str, id: str) -> KnownIdentity | None:
 
 
 def entry_of(view: View, identity: Identity | None) -> KnownIdentity | None:
-    """Return the entry of an authenticated client, or None for one that has none, such as a user of the Unix socket."""
+    """Return the `KnownIdentity` of an authenticated client, or None if it has none, as for the Unix socket."""
     method = next((method for method, kind in METHODS.items() if identity and identity.kind is kind), None)
     return get(view, method, identity.name) if identity and method else None
 

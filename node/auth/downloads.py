@@ -1,7 +1,7 @@
-"""Download links, with which a browser saves the response to one GET request without holding it in the page.
+"""Download links, with which a browser saves the response to one GET request without holding it in the page's memory.
 
-A link carries no rights of its own. It stands for a URL and the Authorization header of the request that created it,
-and both are checked as usual when it is used. Links exist only in this daemon's memory.
+A link carries no rights of its own. It stands for a URL and for the Authorization header of the request that created
+the link. Both are checked as usual when the link is used. Links exist only in this daemon's memory.
 """
 
 import hmac
@@ -74,7 +74,11 @@ class Downloads:
         return link
 
     async def wait(self, id: str, author: str) -> Download:
-        """Return an author's link once its response has begun. Raises NotFound if it expires unused."""
+        """Wait until the response to a link of `author` has begun, and return the link.
+
+        Raises:
+            NotFound: The link expired unused.
+        """
         link = self._links.get(id)
         if link is None or link.author != author:
             raise NotFound(EXPIRED)

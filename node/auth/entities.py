@@ -38,7 +38,7 @@ class Entity(NamedTuple):
 
     @property
     def url(self) -> str:
-        """The API URL. As in LXD, that of an instance names even the default project."""
+        """The entity's API URL. As in LXD, the URL of an instance names its project even if that is `default`."""
         project = quote(self.project, safe="")
         if self.instance:
             return f"/1.0/instances/{quote(self.instance, safe='')}?project={project}"

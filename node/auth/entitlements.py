@@ -120,7 +120,7 @@ ENTITLEMENTS = {SERVER: _SERVER, PROJECT: _PROJECT, INSTANCE: _INSTANCE}
 
 
 def operator_of(projects: frozenset[str], others: Grants = NO_ACCESS) -> Grants:
-    """Return what a certificate has that is restricted to some projects, in addition to `others`."""
+    """Return the grants of a certificate that is restricted to `projects`, added to the grants `others`."""
     if others.is_admin or (others.is_restricted and not projects):
         return others
     added = {name: others.in_projects.get(name, NOTHING) | _PROJECT["operator"].actions for name in projects}
@@ -135,6 +135,6 @@ def has(grants: Grants, entity_type: str, name: str, project: str = "", instance
 
 
 def held(grants: Grants, entity_type: str, project: str = "", instance: str = "") -> list[str]:
-    """Return the names, other than those of roles, for which `has` is true."""
+    """Return the names of the entitlements that `grants` fully allow on an entity. The names of roles are left out."""
     names = (name for name in ENTITLEMENTS[entity_type] if name.startswith("can_"))
     return [name for name in names if has(grants, entity_type, name, project, instance)]

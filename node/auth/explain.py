@@ -1,4 +1,4 @@
-"""Explain why an identity has or lacks a permission. The verdict comes from the grants that admit requests."""
+"""Explain why an identity has or lacks a permission. The answer uses the same grants that authorize requests."""
 
 from collections.abc import Iterator
 

@@ -14,9 +14,10 @@ from lxdnode.node.store.tables import View
 
 
 class Entitlement(StrEnum):
-    """A kind of action. None implies another. The values complete "may ..." in errors and the manual.
+    """A kind of action that can be granted. No entitlement implies another.
 
-    `entitlements.py` maps the names in the API to sets of these.
+    The values complete "may ..." in errors and in the manual. `entitlements.py` maps each name in the API to a set of
+    these values.
     """
 
     # On one instance, or on all in a project.
@@ -111,7 +112,7 @@ def instance_in(url: str) -> str:
 
 
 class InstanceGrant(NamedTuple):
-    """The entitlements on one instance, with the name that it had when they were looked up."""
+    """The entitlements on one instance, and the name that the instance had when the entitlements were looked up."""
 
     project: str
     name: str
@@ -120,12 +121,12 @@ class InstanceGrant(NamedTuple):
 
 @dataclass(frozen=True)
 class Grants:
-    """The access of an identity. Entitlements are inherited from the server to projects, and from those to instances.
+    """The access of an identity. Projects inherit entitlements from the server, and instances from their project.
 
     Attributes:
-        in_projects: By the name of the project.
-        on_instances: By the ID of the instance.
-        groups: The IDs of the groups that contribute.
+        in_projects: The entitlements in each project, by project name.
+        on_instances: The entitlements on single instances, by instance ID.
+        groups: The IDs of the groups from which the entitlements come.
         is_restricted: False for an administrator, and for a client about which nothing is known.
     """
 
@@ -141,7 +142,7 @@ class Grants:
 
     @cached_property
     def projects(self) -> frozenset[str]:
-        """The projects that are named, or have a named instance. `on_server` may apply to further ones."""
+        """The projects that the grants name, directly or through an instance. `on_server` may cover others too."""
         return frozenset(self.in_projects) | {held.project for held in self.on_instances.values()}
 
     @cached_property
@@ -161,7 +162,7 @@ class Grants:
         return entitlement is Entitlement.VIEW_PROJECT and project in self.projects
 
     def instance_filter(self, *entitlements: Entitlement) -> Callable[[str, str], bool]:
-        """Return a fast test, given a project and an instance's ID, of whether any of `entitlements` is allowed."""
+        """Return a fast predicate of (project, instance ID) that is true if any of `entitlements` is allowed."""
         if entitlements not in self._filters:
             everywhere = any(map(self.allows, entitlements))
             projects = {name for name, held in self.in_projects.items() if not held.isdisjoint(entitlements)}
@@ -183,9 +184,10 @@ class Grants:
         return self.allows(_NEEDED_TO_SEE.get(collection, Entitlement.VIEW_PROJECT), project)
 
     def covers(self, other: "Grants", view: View) -> bool:
-        """Return whether these grants allow all that `other` allows. Instances that are gone from `view` do not count.
+        """Return whether these grants allow everything that `other` allows.
 
-        Otherwise the deletion of one instance would close its users' terminals in all others.
+        Instances that no longer exist in `view` are ignored. Otherwise the deletion of one instance would close the
+        terminals that its users have open in all other instances.
         """
         if self.is_admin or self is other or self == other:
             return True

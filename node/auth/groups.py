@@ -1,6 +1,7 @@
 """Groups, the identity provider's groups that map to them, and the grants that follow from both.
 
-Members refer to a group by its random ID. They are not rewritten when it is deleted, because there may be thousands.
+An identity refers to its groups by their random IDs. The deletion of a group does not rewrite the identities in it,
+because there may be thousands of them.
 """
 
 import re
@@ -68,9 +69,9 @@ def names_of(view: View, ids: Iterable[str]) -> list[str]:
 
 
 def drop_orphaned_permissions(tx: Tx) -> None:
-    """Remove the permissions on what a transaction deletes, and on instances that it moves to another project.
+    """Remove the permissions on objects that a transaction deletes, and on instances that it moves to another project.
 
-    The other project may lack the restrictions that made a permission safe.
+    A moved instance loses its permissions because the new project may lack the restrictions that made them safe.
     """
     gone = set()
     for table, _group, id in tx.written_keys:
@@ -176,9 +177,10 @@ _cache = _GrantsCache()
 
 
 def grants_of(view: View, identity: IdentityRecord) -> Grants:
-    """Return what the committed permissions of an identity's groups allow, even if it is blocked.
+    """Return what the committed permissions of an identity's groups allow, even if the identity is blocked.
 
-    A transaction that calls this conflicts with changes of the groups, but not with those of the instances they name.
+    A transaction that calls this conflicts with changes of the groups, but not with changes of the instances that the
+    permissions name.
     """
     if isinstance(view, Tx):
         effective_groups(view, identity)  # Only to record the reads.

@@ -31,7 +31,7 @@ class User(msgspec.Struct, frozen=True, kw_only=True):
     issued_at: float = 0
     is_email_verified: bool = False
     is_email_denied: bool = False
-    """The provider says that the user's address is not verified, as opposed to saying nothing."""
+    """Whether the provider states that the user's email address is unverified. False if the provider does not say."""
 
     @property
     def id(self) -> str:
@@ -40,12 +40,12 @@ class User(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def author(self) -> str:
-        """The user as in `Caller.author`."""
+        """The user in the form of `Caller.author`, for the history and other records."""
         return f"{IdentityKind.OIDC}:{self.id}"
 
 
 def is_email_trusted(view: View, record: IdentityRecord) -> bool:
-    """Return whether the email address in an OIDC user's record names that user."""
+    """Return whether the email address in an OIDC user's record can be trusted to identify that user."""
     return record.is_email_verified or is_true(value_of(view, 0, TRUST_EMAIL))
 
 
@@ -79,7 +79,10 @@ def check_not_blocked(view: View, id: str) -> None:
 
 
 def acting_as(user: IdentityRecord | User, address: str) -> AbstractContextManager[None]:
-    """Name a user in the history and events of a block. A request that logs in has no trusted caller yet."""
+    """Attribute the history entries and events of the block to an OIDC user.
+
+    This is needed during a login, because the request has no trusted caller yet.
+    """
     author = f"{IdentityKind.OIDC}:{oidc_id(user.issuer, user.subject)}"
     return attributed_to(author, {"username": display_name(user), "protocol": OIDC, "address": address})
 

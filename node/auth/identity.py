@@ -92,7 +92,10 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     session: str = ""
     """ID of the browser login that the caller uses, or "". `identity` is then the client that requested the login."""
     expires_at: float = 0
-    """Unix time at which an OIDC user's connections and tokens end, or 0. The provider does not report removals."""
+    """Unix time at which an OIDC user's connections and tokens end, or 0.
+
+    They need an expiry because the identity provider does not report when it removes a user.
+    """
     display_name: str = ""
     """The email address or name of an OIDC user or an account."""
     origin: str | None = None
@@ -141,7 +144,7 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
         return self.identity.name if self.identity and self.identity.kind is IdentityKind.CERTIFICATE else ""
 
     def account(self, *, is_essential: bool = False) -> Account | None:
-        """Return the account whose budgets the caller uses, or None if it is not restricted."""
+        """Return the `budgets.Account` that the caller's resource usage counts against, or None if unrestricted."""
         return Account(self.grants.projects, is_essential, self.grants.groups) if self.is_restricted else None
 
     def may_view(self, project: str) -> bool:
@@ -153,7 +156,10 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
         return list(urls) if self.is_admin else list(filter(self.grants.shows, urls))
 
     def limit_expiry(self, expires_at: float) -> float:
-        """Return the Unix time at which a token that the caller issues must expire. As in the argument, 0 is never."""
+        """Return `expires_at` for a token that the caller issues, but no later than the caller's own expiry.
+
+        Both are Unix times, and 0 means never.
+        """
         return min(filter(None, (expires_at, self.expires_at)), default=0)
 
     def owns(self, author: str) -> bool:

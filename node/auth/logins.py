@@ -1,11 +1,11 @@
 """Browser logins: single-use links that are exchanged for sessions, and the sessions of OIDC users and accounts.
 
-Tokens and secrets have the form `ID.RANDOM`. Only their hashes are kept: in the database, or for a local login, which
-is made without quorum, in the memory of one daemon.
+Tokens and secrets have the form `ID.RANDOM`, and only their hashes are kept. The hashes are normally in the database. A
+local login, which is made without quorum, is kept in the memory of one daemon instead.
 
-A session ends when its person has been idle. The page reports input, because the server cannot tell a person's requests
-from those that keep a page current. Each member remembers the reports that it has received, so that sessions last
-without quorum, and writes one to the database only every few minutes.
+A session ends when its user has been idle. The web UI reports the user's input, because the server cannot tell the
+user's requests from the requests that keep a page current. Each member remembers the reports that it has received, so
+that sessions last without quorum. A member writes a report to the database only every few minutes.
 """
 
 import hashlib
@@ -27,7 +27,7 @@ from lxdnode.node.settings.settings import value_of
 from lxdnode.node.store.tables import Tx, View
 
 LINK_LIFETIME = 3600.0
-"""Seconds for which a link can be used."""
+"""Seconds for which a login link can be used."""
 _MAX_PER_AUTHOR = 100
 _MAX_IDLE_LAG = 120.0
 """Seconds by which `Login.idle_at` in the database may be behind what a member knows."""
@@ -53,12 +53,12 @@ def id_of(secret: str) -> str:
 
 
 def is_local(id: str) -> bool:
-    """Return whether an ID is that of a login which only one daemon knows."""
+    """Return whether an ID belongs to a local login, which only one daemon knows."""
     return id.startswith(_LOCAL)
 
 
 def hash_of(secret: str) -> str:
-    """Return what is stored for a random token or secret."""
+    """Return the hash to store for a random token or secret."""
     return hashlib.sha256(secret.encode(errors="replace")).hexdigest()
 
 
@@ -83,7 +83,7 @@ def renewable(view: View, secret: str) -> Login:
 
 
 def idle_deadline(view: View) -> float:
-    """Return the `Login.idle_at` of a session whose person is active now."""
+    """Return the time at which a session that is active now would end for being idle (`Login.idle_at`)."""
     minutes = int(value_of(view, 0, LOGIN_IDLE))
     return time.time() + 60 * minutes if minutes else 0
 
@@ -124,7 +124,7 @@ def _redeemed(view: View, link: Login | None, token: str, secret: str) -> Login:
 
 
 class BrowserLogins:
-    """Looks up logins of both kinds, and holds this daemon's local logins."""
+    """Looks up browser logins, both in the database and among the local logins that this daemon keeps in memory."""
 
     def __init__(self) -> None:
         self._local: dict[str, Login] = {}
@@ -147,7 +147,7 @@ class BrowserLogins:
         return None if idle_at <= time.time() else msgspec.structs.replace(login, idle_at=idle_at)
 
     def note_activity(self, view: View, id: str) -> bool:
-        """Postpone the end of a session for being idle. Return whether `record_activity` is due as well."""
+        """Postpone a session's idle timeout on this member. Return whether `record_activity` is due as well."""
         known = self.all(view)
         deadline = idle_deadline(view)
         self._idle_at = {other: at for other, at in self._idle_at.items() if other in known}
@@ -160,7 +160,10 @@ class BrowserLogins:
         return recorded is not None and abs(recorded.idle_at - deadline) >= _MAX_IDLE_LAG
 
     def find(self, view: View, secret: str, *, is_redeemed: bool) -> Login | None:
-        """Return the unexpired login that has a session secret or, unless `is_redeemed`, a link's token, or None."""
+        """Return the unexpired login that has `secret`, or None.
+
+        `secret` is a session's secret if `is_redeemed` is true, and otherwise the token of a login link.
+        """
         return _matching(self.get(view, id_of(secret)), secret, is_redeemed)
 
     def all(self, view: View) -> dict[str, Login]:
@@ -223,7 +226,10 @@ def create(tx: Tx, caller: Caller, token: str, session_until: float) -> Login:
 
 
 def add_session(tx: Tx, id: str, login: Login) -> None:
-    """Record a session. A user with too many loses the oldest, having no way to revoke any before logging in."""
+    """Record a session. If the user has too many sessions, the oldest is deleted.
+
+    The new session is not refused, because the user could not revoke any session without logging in first.
+    """
     own = _prune(tx, login.author)
     if len(own) >= _MAX_PER_AUTHOR:
         delete(tx, min(own, key=lambda other: own[other].created_at))
@@ -250,7 +256,7 @@ def redeem(tx: Tx, token: str, secret: str) -> Login:
 
 
 def record_activity(tx: Tx, id: str) -> None:
-    """Postpone the end of a session for being idle, on all members."""
+    """Postpone a session's idle timeout in the database, and thus on all members."""
     if login := tx.get(LOGINS, id):
         tx.is_routine = True
         tx.put(LOGINS, id, msgspec.structs.replace(login, idle_at=idle_deadline(tx)))
@@ -288,7 +294,7 @@ def revoke_single_sign_on(tx: Tx) -> None:
 
 
 def revoke_all(tx: Tx, author: str = "") -> None:
-    """Delete all logins and invitations, or those of one requestor, so that trusting it again revives none."""
+    """Delete all logins and invitations, or only those of `author`. They stay invalid if `author` is trusted again."""
     for id, login in list(tx.all(LOGINS)):
         if author in ("", login.author):
             tx.delete(LOGINS, id)

@@ -1,7 +1,7 @@
 """Authenticate command-line clients by the access tokens of an OpenID Connect provider.
 
-Verifying a token can need the network, but a request is authenticated several times, and synchronously. So `prepare`
-runs once before each request, and leaves its verdict for `verified` and `check`.
+Verifying a token can need the network, but a request is authenticated several times, by synchronous code. `prepare`
+therefore verifies the token once before each request, and stores the result for `verified` and `check`.
 """
 
 import hashlib
@@ -92,7 +92,7 @@ class OidcLogins:
                 )
 
     def verified(self, token: str) -> VerifiedToken | None:
-        """Return what `prepare` has found for a token, or None if that was refused or has expired since."""
+        """Return the result of `prepare` for a token, or None if the token was refused or has expired since."""
         verified = self._verified.get(_key(token))
         return verified if verified and verified.expires_at > time.time() else None
 

@@ -28,10 +28,11 @@ def import_keys(published: Iterable[dict[str, Any]]) -> jwk.KeySet | None:
 
 
 def is_access_token(header: Mapping[str, Any], claims: Mapping[str, Any]) -> bool:
-    """Tell an access token from an ID or logout token, which the provider signs with the same key and audience.
+    """Return whether a JWT is an access token, and not an ID token or a logout token.
 
-    Those are given to other parties, as in the address of a logout. Few providers mark access tokens as RFC 9068
-    demands, so the marks of Keycloak and Cognito count too, and else the claims that only an access token has.
+    The provider signs all three with the same key and audience, but ID and logout tokens are given to other parties,
+    for example in a logout URL. Few providers mark access tokens as RFC 9068 demands. So the marks of Keycloak and
+    Cognito count too, and failing those, the claims that only an access token has.
     """
     declared = str(header.get("typ", "")).lower().removeprefix("application/")
     own_mark = claims.get("typ") or claims.get("token_use")

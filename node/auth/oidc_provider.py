@@ -43,7 +43,7 @@ class Metadata(msgspec.Struct, frozen=True):
 
 
 class Discovered(msgspec.Struct, frozen=True):
-    """What a provider publishes."""
+    """The metadata and the signing keys that an identity provider publishes."""
 
     metadata: Metadata
     keys: jwk.KeySet
@@ -75,7 +75,7 @@ class Provider:
         self._failure = ""
 
     async def discover(self) -> Discovered:
-        """Return the metadata and the keys. While the provider is down, those that it last published are kept."""
+        """Return the provider's metadata and keys. While the provider is down, return the last known values."""
         if self._discovered is None:
             return await self.rediscover()
         if not self._lock.locked() and trio.current_time() - self._fetched_at >= KEYS_MAX_AGE:

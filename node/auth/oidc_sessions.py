@@ -1,11 +1,12 @@
 """Browser sessions of OIDC users: the authorization code flow with PKCE, and renewal at the provider.
 
-A login in progress has no state on the server, so any member can finish it and anonymous clients can fill nothing. The
-page keeps the PKCE verifier. The provider's tokens never reach the browser.
+A login in progress has no state on the server, because the web UI keeps the PKCE verifier. Any member can therefore
+finish the login, and anonymous clients cannot use up the server's memory. The provider's tokens never reach the
+browser.
 
-The page asks for each renewal, and its secret decrypts the stored refresh token. Rejected: renewal by the leader, which
-needs usable refresh tokens in the database and keeps abandoned sessions alive. Rejected: opaque access tokens, because
-`userinfo` does not tell their audience.
+The web UI asks for each renewal, and the session's secret decrypts the stored refresh token. Rejected: renewal by the
+leader, which needs usable refresh tokens in the database and keeps abandoned sessions alive. Rejected: opaque access
+tokens, because `userinfo` does not tell their audience.
 """
 
 import base64

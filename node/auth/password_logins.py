@@ -32,13 +32,14 @@ _INVALID_INVITATION = "This invitation is invalid, has expired or has been used.
 
 
 class Attempt(NamedTuple):
-    """What a person has entered, and from where.
+    """A login attempt: what a person has entered, and from where.
 
     Attributes:
-        totp_key: A new second factor, for which `code` is the proof, or "".
+        totp_key: The key of a new second factor, for which `code` is the proof, or "".
         address: The client's address, for the history.
         source: The network that the client controls: its IPv4 address, or its IPv6 prefix.
-        browser: A random value that the browser keeps, or "". It gives no access, but tells the browser from others.
+        browser: A random value that the browser keeps, or "". The value gives no access. It only identifies the
+            browser.
     """
 
     password: str
@@ -66,7 +67,11 @@ class _WrongCode(Forbidden):
 
 
 def invited(view: View, token: str) -> IdentityRecord:
-    """Return the account of an invitation. Raises Forbidden, also if its author could no longer issue it."""
+    """Return the account that an invitation token is for.
+
+    Raises:
+        Forbidden: The invitation is not valid, or its author would no longer be allowed to issue it.
+    """
     invitation = accounts.invitation_of(view, token)
     record = view.get(IDENTITIES, logins.id_of(token), PASSWORD)
     held = invitation and trust.grants(view, Identity.parse(invitation.author, invitation.candid_revision))
@@ -91,12 +96,13 @@ class PasswordLogins:
         self._turns: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
 
     async def log_in(self, name: str, attempt: Attempt) -> tuple[str, Login]:
-        """Verify a password and a code.
+        """Verify a password and a second-factor code, and return the secret and record of a new session.
 
         Raises:
-            Forbidden: Something is wrong. The message does not tell what, nor the time whether the account exists.
+            Forbidden: The login is refused. The message does not say why, and the response time does not reveal whether
+                the account exists.
             SecondFactorNeeded: Repeat the attempt with a `totp_key`.
-            OverBudget: It comes too soon after failed ones.
+            OverBudget: The attempt comes too soon after failed attempts.
             Unavailable: There is no quorum, without which a code could be used on several members.
         """
         name = name.strip().lower()[:100]
@@ -149,7 +155,7 @@ class PasswordLogins:
             return secret, await self._transact(id, write)
 
     async def confirm(self, caller: Caller, code: str) -> None:
-        """Verify a code, which then counts as fresh in the caller's session for five minutes."""
+        """Verify a second-factor code. The caller's session then counts as recently confirmed for five minutes."""
         self._require_second_factor(caller)
 
         def change(tx: Tx, credentials: Credentials) -> Credentials:

@@ -1,7 +1,7 @@
-"""The one definition of the rights that amount to root on the members.
+"""Decide which access rights amount to root on the cluster members.
 
-The warnings about roles and the requirement of a second factor both use it. It looks at rights and projects only, not
-at instances: whoever may use a container that an administrator has made privileged is not counted.
+Both the warnings about roles and the requirement of a second factor use this definition. It looks only at rights and
+projects, not at instances. So a user of a container that an administrator has made privileged does not count as root.
 """
 
 from collections.abc import Iterator, Mapping
@@ -40,7 +40,10 @@ _ESCAPES = (
 
 
 class Opening(NamedTuple):
-    """A project through which someone can become root. `cause` completes "Project NAME ...", and `remedy` ends that."""
+    """A project through which someone can become root.
+
+    `cause` completes the sentence "Project NAME ...", and `remedy` says how to remove the cause.
+    """
 
     project: str
     cause: str
@@ -53,7 +56,7 @@ def amounts_to_root(view: View, grants: Grants) -> bool:
 
 
 def openings(view: View, grants: Grants) -> Iterator[Opening]:
-    """Yield the ways to root that come from roles in projects, which look more harmless than they are."""
+    """Yield the projects in which a role from `grants` lets its holder become root, although it looks harmless."""
     configured = {name for name, held in grants.in_projects.items() if held & _CONFIGURING}
     configured |= {held.project for held in grants.on_instances.values() if Entitlement.EDIT in held.entitlements}
     if Entitlement.EDIT_PROFILES in grants.in_projects.get(DEFAULT_PROJECT, NOTHING):

@@ -1,6 +1,6 @@
-"""Checks of what a person's transaction does to access: it may need a fresh code, or a warning.
+"""Check how a user's transaction changes access rights. A change may need a recent second-factor code, or a warning.
 
-They look at the written records, so that they cover every route, including those that are added later.
+The checks look at the written records, so that they cover every API route, including routes that are added later.
 """
 
 import time
@@ -60,7 +60,7 @@ def check_transaction(tx: Tx, caller: Caller, *, may_step_down: bool) -> None:
 
 
 def require_fresh_code(view: View, caller: Caller) -> None:
-    """Raise Forbidden if `lacks_fresh_code` is true."""
+    """Raise Forbidden if the caller has a second factor, but has not recently confirmed the login with a code."""
     if lacks_fresh_code(view, caller):
         remedy = "Send a code from your authenticator app to /1.0/logins/current/confirm, and repeat the request"
         raise Forbidden(with_remedy(CODE_NEEDED, remedy))

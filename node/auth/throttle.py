@@ -1,7 +1,7 @@
-"""Delay the guessing of passwords and codes, without letting an untrusted client lock anybody out.
+"""Slow down the guessing of passwords and codes, without letting an untrusted client lock anybody out.
 
-An attempt that comes too early is refused, so nothing sleeps. Each member counts by itself and in memory. Rejected:
-counting in the database, which would let untrusted clients write to the log.
+An attempt that comes too early is refused instead of delayed, so no task sleeps. Each member counts failures by itself
+and in memory. Rejected: counting in the database, which would let untrusted clients write to the Raft log.
 """
 
 import math
@@ -16,7 +16,7 @@ _MAX_COUNTERS = 100_000
 
 
 class Rule(NamedTuple):
-    """After `free` failures, each further one doubles the wait, from a second up to `longest` seconds."""
+    """A rate limit for failures. After `free` failures, each doubles the wait, from 1 up to `longest` seconds."""
 
     name: str
     free: int
@@ -32,22 +32,25 @@ Counter = tuple[Rule, str]
 
 
 def counters_of(account: str, source: str, known_sources: Collection[str]) -> list[Counter]:
-    """Return the counters of an attempt to log in to an account, which need not exist.
+    """Return the failure counters that apply to an attempt to log in to an account. The account need not exist.
 
-    Failures from elsewhere or with other names do not count at a source from which the account has logged in. Such a
-    source can be a browser, because an attacker may share the person's address, as behind NAT or a proxy.
+    A source from which the account has logged in before is exempt from failures at other sources or for other names.
+    A source can be a single browser, because an attacker may share the user's address, as behind NAT or a proxy.
     """
     own = [(_PAIR, f"{source} {account}")]
     return own if source in known_sources else [*own, (_SOURCE, source), (_ACCOUNT, account)]
 
 
 def code_counter(account: str) -> Counter:
-    """Return the counter of wrong codes. Only someone with the password raises it, so it applies to every source."""
+    """Return the counter of an account's wrong second-factor codes.
+
+    The counter applies to every source, because only someone who knows the password can increase it.
+    """
     return _CODE, account
 
 
 class Throttle:
-    """Counts failures. Times are in seconds of a monotonic clock."""
+    """Counts failed login attempts. Times are in seconds of a monotonic clock."""
 
     def __init__(self) -> None:
         self._failures: dict[Counter, tuple[int, float]] = {}
@@ -65,7 +68,7 @@ class Throttle:
         return last + min(2.0 ** min(count - rule.free, 20), rule.longest) - now if count >= rule.free else 0.0
 
     def add(self, counters: Collection[Counter], now: float) -> None:
-        """Count a failure. Do so before the attempt is verified, so that simultaneous ones count too."""
+        """Count a failure. Call this before verifying the attempt, so that simultaneous attempts count too."""
         for counter in counters:
             count, last = self._failures.pop(counter, (0, now))
             self._failures[counter] = (count + 1 if now - last < _FORGET_AFTER else 1, now)
@@ -73,7 +76,7 @@ class Throttle:
             del self._failures[next(iter(self._failures))]
 
     def forgive(self, counters: Collection[Counter]) -> None:
-        """Take back the `add` of an attempt that has succeeded, and reset the counters that only its person raises."""
+        """Undo `add` for a successful attempt, and reset the counters that only the account's owner can increase."""
         for counter in counters:
             count, last = self._failures.pop(counter, (0, 0.0))
             if count > 1 and counter[0] in (_SOURCE, _ACCOUNT):  # A guesser may have an account of their own.

@@ -264,8 +264,9 @@ class Authenticator:
     def is_still_trusted(self, caller: Caller) -> bool:
         """Return whether the caller of a running websocket or operation still has all the access that it had.
 
-        Expiry of a Candid login or a certificate does not count, because it would interrupt long-running shells. That
-        of a browser login does: it could not be revoked any more. So does `Caller.expires_at`.
+        The expiry of a Candid login or a certificate is ignored, because it would interrupt long-running shells. The
+        expiry of a browser login counts, because an expired login could no longer be revoked. `Caller.expires_at`
+        counts too.
         """
         if self._has_lost_membership(caller):  # That member could have claimed any requestor.
             return False

@@ -45,7 +45,7 @@ def secret_of(text: str) -> str | None:
 
 
 def list_valid(view: View) -> dict[str, "TokenOperation"]:
-    """Return the tokens that can still be used, by ID: those that have not expired and could be issued again."""
+    """Return the usable tokens by ID. A token is usable if it has not expired and could still be issued today."""
     return {
         id: TokenOperation(id, token, is_join=table is JOIN_TOKENS)
         for table in TOKEN_TABLES
@@ -104,8 +104,8 @@ def revoke_with_logins(tx: Tx, issuer: str) -> None:
 def revoke_of_suspended_accounts(tx: Tx) -> None:
     """Delete the tokens and logins of the accounts that lack a required second factor, before `tx` can revive them.
 
-    They stopped working with a promotion, a lifted restriction or a stricter setting, so their user could not even
-    log out.
+    Such an account lost its access when it was promoted, a restriction was lifted, or a setting became stricter. From
+    then on, its user could not even log out.
     """
     tables = (IDENTITIES.name, GROUPS.name, PROJECTS.name, SETTINGS.name)
     if not any(table in tables for table, _group, _id in tx.written_keys):

@@ -16,8 +16,8 @@ class PeerInfo(msgspec.Struct):
     """Address and keys of a cluster member, for a server that has not received the database yet.
 
     Attributes:
-        next_fingerprint: Its new key during a rotation, which may be in use long before the rotation is recorded as
-            complete.
+        next_fingerprint: The member's new key during a key rotation. The member may use that key long before the
+            rotation is recorded as complete.
     """
 
     number: int

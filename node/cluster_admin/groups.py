@@ -94,7 +94,7 @@ def delete(tx: Tx, name: str) -> None:
 
 
 def record(tx: Tx, ids: Collection[str], group: str) -> None:
-    """Set the cluster group that the instances with these IDs stay in, or with "", clear it."""
+    """Record the cluster group that the instances with these IDs must stay in. An empty `group` clears it."""
     for id in ids:
         if status := tx.get(STATUS, id):
             volatile = without_empty(status.volatile | {CLUSTER_GROUP: group})

@@ -19,7 +19,7 @@ logger = structlog.get_logger(__name__)
 MAX_CLOCK_SKEW = 1.0
 """Maximum tolerated clock skew in seconds. Certificates, expiry times and displayed timestamps depend on the clock."""
 POLL_INTERVAL = 1.0
-"""Seconds between checks. Neither missed heartbeats nor clock drift produce an event."""
+"""Seconds between health checks. They poll, because neither missed heartbeats nor clock drift produce an event."""
 
 
 def unready_reason(node: Node, storage: Storage) -> str:

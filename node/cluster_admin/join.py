@@ -1,10 +1,11 @@
 """The joining server's side of a cluster join, with rollback of each step.
 
-The old database is kept until the join completes, so a failed join leaves the server unchanged.
+The old database is kept until the join completes, so a failed join leaves the server unchanged. A failed join deletes
+no pool that has volumes or that the server had before.
 
-A server that is killed after the exchange of the databases cannot go back. If the cluster has dropped the join by then,
-it becomes an empty server. It waits indefinitely for the outcome of its last step, because the cluster never drops a
-completed member. A failed join deletes no pool that has volumes or that the server had before.
+A server that is killed after it has switched to the cluster's database cannot go back. If the cluster has dropped the
+join by then, the server becomes an empty standalone server. The server waits indefinitely for the outcome of the join's
+last step, because the cluster never drops a member whose join is complete.
 """
 
 from collections.abc import Mapping

@@ -49,7 +49,7 @@ class OrphanMetadata:
     """The recovered metadata of an orphaned volume.
 
     Attributes:
-        record: The instance, custom volume or volume snapshot that it was.
+        record: The record of the instance, custom volume or volume snapshot that the volume belonged to.
         source: Description of where the metadata came from.
         id: ID of the instance.
         volume: For a volume snapshot, the name of its custom volume.
@@ -57,7 +57,7 @@ class OrphanMetadata:
         root_volume: For an instance or its snapshot, the entry of its volume in `backup.yaml`.
         disk_size: Bytes of a virtual machine's disk, or 0.
         former_pool: The name that the pool of an instance or its snapshot has in `backup.yaml`, or "".
-        renamed_pools: The pools whose volumes its disks may name by a former name.
+        renamed_pools: The pools that the instance's disks may still refer to by a former name.
     """
 
     record: BackupInstance | Custom | VolumeSnapshot

@@ -1,7 +1,7 @@
-"""List, adopt and delete orphaned volumes: those in this member's pools that have no database record.
+"""List, adopt and delete orphaned volumes, which are volumes in this member's pools that have no database record.
 
 Orphans result from restoring a database backup or from copying data into a pool. They are adopted or deleted only on
-request. Diverged data is no orphan, but is opened with the same means.
+request. Diverged data does not count as orphaned, but the same code turns it into instances.
 """
 
 import dataclasses
@@ -123,10 +123,11 @@ class Orphans:
             return await self._for_each(volumes, take)
 
     async def open_diverged(self, project: str, name: str, requestor: str) -> None:
-        """Make this member's diverged data stopped instances with their snapshots and custom volumes, in place.
+        """Turn this member's diverged data, in place, into stopped instances with their snapshots and volumes.
 
         Raises:
-            NodeError: It cannot be read, a name is taken, or the project does not allow it. Nothing has changed then.
+            NodeError: The data cannot be read, a name is taken, or the project does not allow the instances. Nothing
+                has changed in that case.
         """
         node = self._node
         await node.wait_until_ready()

@@ -27,7 +27,7 @@ Dial = Callable[[int], Awaitable[trio.abc.Stream]]
 
 
 class RaftSession:
-    """One running Raft node, and the background tasks that depend on it once it is the current one."""
+    """One running Raft node, and the background tasks that run while it is this member's current Raft node."""
 
     def __init__(self, log: RaftNode, nursery: trio.Nursery) -> None:
         self.log = log

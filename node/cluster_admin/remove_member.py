@@ -1,7 +1,8 @@
 """Remove a member, or a server whose join is incomplete, from the cluster. A failed removal is rolled back.
 
-If the member has too many records for one transaction, its access is revoked first and they are deleted in batches, by
-the leader if the remover dies. In the opposite order, it would stay trusted meanwhile.
+If the member has too many records for one transaction, its access is revoked first, and the records are then deleted in
+batches. In the opposite order, the member would stay trusted during the deletion. If the member that runs the removal
+dies, the leader deletes the remaining records.
 """
 
 from collections.abc import Callable, Iterator
@@ -326,7 +327,7 @@ def _members_with_resource_state(view: View) -> list[int]:
 async def delete_member_records(node: Node, resources: ResourceManagers, number: int) -> None:
     """Delete the remaining records of a member if it was removed.
 
-    A failure is only logged, as its access is revoked.
+    A failure is only logged, because the member's access is already revoked.
     """
     before = node.store.view()
     member = before.get(MEMBERS, str(number))

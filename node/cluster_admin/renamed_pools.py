@@ -33,7 +33,7 @@ async def describe(driver: Driver, former: str) -> RenamedPool:
 
 
 def changed_disks(view: View, project: str, devices: Devices, pools: Sequence[RenamedPool]) -> Devices:
-    """Return those of a project's devices that name a volume by the former name of its pool, with the present name.
+    """Return the disk devices that refer to a volume by the former name of its pool, corrected to the present name.
 
     A disk whose volume is in none of the pools is left alone, because the instance may have been copied here from a
     pool that still has its volumes.
@@ -48,9 +48,9 @@ def changed_disks(view: View, project: str, devices: Devices, pools: Sequence[Re
 
 
 def update_profiles(tx: Tx, pools: Sequence[RenamedPool]) -> None:
-    """Apply `changed_disks` to the profiles, except to a disk that refers to an existing volume as it is.
+    """Correct the pool names in the disk devices of all profiles, using `changed_disks`.
 
-    Other instances may depend on that volume.
+    A disk that already refers to an existing volume is left alone, because other instances may depend on that volume.
     """
     for id, profile in list(tx.all(PROFILES)):
         disks = changed_disks(tx, profile.project, profile.devices, pools)

@@ -74,7 +74,7 @@ def _is_dispensable_witness(node: Node, raft: RaftNode) -> bool:
 
 
 async def hand_over(node: Node) -> None:
-    """Announce the host's shutdown, and wait briefly until a spare has this member's vote, if there is one."""
+    """Announce the host's shutdown, and wait briefly until a spare member, if any, replaces this member as a voter."""
 
     def is_done() -> bool:
         if not node.log.is_report_spread():  # The next host to shut down would still count on this one for a quorum.

@@ -1,4 +1,4 @@
-"""Diagnostic checks of the external addresses of overlays."""
+"""Diagnostic checks of the fixed addresses of overlays."""
 
 from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.diagnostics.finding_types import FindingType
@@ -35,7 +35,7 @@ _FINDINGS: dict[Problem, tuple[str, Severity, str]] = {
 
 
 async def check_external_addresses(context: Context) -> list[Finding]:
-    """Check that each external address is held, leads to instances and, with failover, could be taken over."""
+    """Check that each fixed address is on a member, leads to instances and, with failover, could move elsewhere."""
     if is_paused(context.view):
         raise Skip("the addresses are paused until the disaster recovery is confirmed")
     daemon = context.require_daemon()
@@ -77,7 +77,10 @@ async def check_external_addresses(context: Context) -> list[Finding]:
 
 
 def remedy_for(problem: Problem, address: str, candidates: Candidates) -> str:
-    """Return the remedy for a problem of an address. No move helps against the failure of its backends' members."""
+    """Return the remedy for a problem of a fixed address.
+
+    Moving the address does not help if the members of its backends have failed.
+    """
     backends = candidates.paths(address).backends
     silent = _silent_backends(address, candidates)
     is_outage = problem is Problem.DOWN and len(silent) == len(backends)

@@ -92,19 +92,19 @@ CHECKS: dict[str, Check] = {
 }
 """All checks by name. Each has a section in doc/troubleshooting.md."""
 FROM_MEMORY = frozenset({"members", "failover", "instances", "external-addresses"})
-"""The checks that say what is down. They wait for nothing, so an earlier result is never good enough."""
+"""The checks that report what is down. They never wait, so they are always run instead of using an earlier result."""
 _FOR_CONTAINERS = frozenset({"lxcfs", "subordinate-ids", "programs", "kernel-features", "kernel-limits"})
 
 
 class Outcome(NamedTuple):
-    """The result of one check. `skipped` is why it could not look, or ""."""
+    """The result of one check. `skipped` is the reason why the check could not run, or ""."""
 
     findings: list[Finding]
     skipped: str = ""
 
 
 async def run_check(name: str, context: Context) -> Outcome:
-    """Run one check. If it fails or hangs, it is skipped, and that is a finding itself."""
+    """Run one check. A check that fails or hangs counts as skipped, and its failure is reported as a finding."""
     try:
         if name in _FOR_CONTAINERS and is_witness(context.view, context.member):
             raise Skip("a witness runs no instances")
@@ -122,7 +122,7 @@ async def run_check(name: str, context: Context) -> Outcome:
 
 
 def report_of(outcomes: Mapping[str, Outcome]) -> Report:
-    """Combine the outcomes of checks, which are given by name. A check without one is pending."""
+    """Combine the outcomes of checks, given by check name, into a report. A check without an outcome is pending."""
     known = {name: outcomes[name] for name in CHECKS if name in outcomes}
     findings = [
         msgspec.structs.replace(finding, check=name) for name, outcome in known.items() for finding in outcome.findings

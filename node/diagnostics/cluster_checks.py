@@ -76,7 +76,10 @@ async def check_members(context: Context) -> list[Finding]:
 
 
 def offline_members(node: Node, view: View, current: Sequence[Incident]) -> list[Finding]:
-    """Return a finding for each member that is away. Its message is the story, which is notified that way."""
+    """Return a finding for each offline member.
+
+    The finding's message is the `Incident.story` of that member, so that notifications contain the story.
+    """
     away = (incident for incident in current if incident.phase != "returned")
     return [_offline(node, view, name, incident) for incident in away for name in incident.members]
 

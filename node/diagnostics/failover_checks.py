@@ -220,7 +220,10 @@ def _owner_of(copy: copies.DataCopy) -> str:
 
 
 def unrecorded_diverged_data(orphans: Iterable[Located]) -> list[Finding]:
-    """Return one finding for each failover among the orphans, as left by a recovery or restore of the database."""
+    """Return a finding for each failover whose diverged data is among the orphaned volumes.
+
+    Diverged data loses its record in a recovery or a restore of the database.
+    """
     groups = defaultdict[str, list[str]](list)
     for pool, volume in orphans:
         if suffix := suffix_of(volume.name):

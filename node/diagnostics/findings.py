@@ -34,16 +34,16 @@ class Finding(msgspec.Struct, frozen=True):
         entity_url: API URL of the affected object.
         cluster_wide: Every member finds this problem, so only the leader records a warning for it.
         check: Name of the check. `report_of` sets it.
-        is_outage: A service is down because of it.
-        is_event: It tells of something that has happened. It is notified once, whatever its severity, and its end is
-            not. Its `subject` must be unique in the cluster.
-        code: The stable name of its type, such as `instance_down`. By default, it is looked up in `FindingType`. It
+        is_outage: A service is down because of the problem.
+        is_event: The finding reports something that has happened. One notification is sent, whatever the severity, and
+            none when the finding ends. The `subject` must be unique in the cluster.
+        code: The stable name of the type, such as `instance_down`. By default, it is looked up in `FindingType`. It
             is a plain string, so that the findings of a member with a newer version can be decoded.
-        cause: The member whose failure would explain it, or "". While that member has an incident, the finding is a
-            detail of the incident.
+        cause: The member whose failure would explain the problem, or "". While that member has an incident, the finding
+            is a detail of the incident.
         progress: Words for what has happened since the problem began, such as the services that have failed over. A
-            new word is notified, and ends an acknowledgement.
-        is_provisional: The outcome will be known in a moment, so the notification waits for that.
+            new word causes a notification, and ends an acknowledgement.
+        is_provisional: The outcome will be known in a moment, so the notification waits for the outcome.
     """
 
     type: str
@@ -81,7 +81,7 @@ class Finding(msgspec.Struct, frozen=True):
 
 
 class Recorded(msgspec.Struct):
-    """The warning that a member keeps for the finding with a `type` and `subject`."""
+    """The stored warning that belongs to a finding. `type` and `subject` identify the finding."""
 
     type: str
     subject: str

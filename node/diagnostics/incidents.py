@@ -1,7 +1,8 @@
-"""Tell what the failure of a member has done to the services, as one story instead of many findings.
+"""Describe what the failure of a member has done to the services, as one incident instead of many findings.
 
-`_observe` reads the facts from the records and the heartbeats, and `tell` turns them into incidents. The findings that
-belong to an incident name its member as their `cause`.
+`_observe` reads the facts from the records and the heartbeats, and `tell` turns the facts into incidents. Each incident
+has a story: a summary of a few sentences for the user. The findings that belong to an incident name its member as their
+`cause`.
 """
 
 import math
@@ -29,13 +30,13 @@ from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
 
 RECENT = 86400.0
-"""Seconds for which a failover is reported."""
+"""Seconds for which a past failover is still reported."""
 _SHUTDOWN = 600.0
 """Seconds before a member's last heartbeat in which a handover counts as a part of its shutdown."""
 _MAX_NAMED = 30
 
 Outcome = Literal["down", "stranded", "failing_over", "recovered", "unprotected"]
-"""What has become of a service, the worst first."""
+"""What has become of a service in an incident. The values are ordered from worst to best."""
 Phase = Literal["no_quorum", "failing_over", "failed", "shut_down", "returned"]
 
 
@@ -43,11 +44,11 @@ class Affected(msgspec.Struct, frozen=True):
     """An instance or a whole stack that an incident affects.
 
     Attributes:
-        outcome: It is `down` with its member, `stranded` there although it should fail over, `failing_over`,
-            `recovered` on another member, or `unprotected` because the member is its standby.
-        location: Its present member.
-        failed_over_at: When it was taken over, or null.
-        lost_seconds: The longest period whose writes it may lack, or 0 if it has all of its data.
+        outcome: `down` with its member, `stranded` on that member although it should fail over, `failing_over`,
+            `recovered` on another member, or `unprotected` because the failed member is its standby.
+        location: The member that has the instance or stack now.
+        failed_over_at: The time of its failover, or null.
+        lost_seconds: The longest period whose writes may be lost, or 0 if no data was lost.
     """
 
     name: str
@@ -85,12 +86,12 @@ class Incident(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True)
 class Absence:
-    """The facts about a member that is away, or whose failure has left traces.
+    """The facts about a member that is offline, or whose past failure still has effects.
 
     Attributes:
-        since: Unix time of its last heartbeat before that.
-        instances: The affected instances. Those of a stack have the stack's name.
-        is_planned: It was shut down or evacuated.
+        since: Unix time of the member's last heartbeat before it went offline.
+        instances: The affected instances. The instances of a stack have the stack's name.
+        is_planned: The member was shut down or evacuated.
     """
 
     member: str
@@ -108,11 +109,11 @@ class Absence:
 
 @dataclass(frozen=True)
 class Facts:
-    """What one member knows.
+    """What one member knows about the absences of members, from which `tell` builds the incidents.
 
     Attributes:
-        without_quorum: That member's own name if it has lost the quorum, or "".
-        fenced: Its own protected instances, which it stops for lack of a quorum.
+        without_quorum: The observing member's own name if it has lost the quorum, or "".
+        fenced: The observing member's protected instances, which it stops for lack of a quorum.
     """
 
     absences: Sequence[Absence]
@@ -121,7 +122,7 @@ class Facts:
 
 
 def tell(facts: Facts) -> list[Incident]:
-    """Return an incident for each absence. Without a quorum, all members that are away share one."""
+    """Return an incident for each absent member. Without a quorum, all absent members share one incident."""
     away = [absence for absence in facts.absences if not absence.is_back]
     if facts.without_quorum and away:
         return [_lost_quorum(facts, away), *(_of_member(absence) for absence in facts.absences if absence.is_back)]
@@ -220,7 +221,7 @@ async def current(node: Node, view: View, own: int) -> list[Incident]:
 
 
 async def quorum_story(node: Node) -> str:
-    """Return the story of this member's loss of the quorum, or "" if it misses no voter."""
+    """Describe for the user how this member has lost the quorum. Return "" if no voter is missing."""
     found = await current(node, node.store.view(), node.member)
     return next((incident.story for incident in found if incident.phase == "no_quorum"), "")
 

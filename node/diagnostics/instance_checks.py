@@ -137,7 +137,7 @@ def _alias_problems(view: View, id: str) -> Iterator[tuple[FindingType, str]]:
 
 
 def task(node: Node) -> Task:
-    """Return the background task that has the warnings updated, and so notified, when these findings change."""
+    """Return the background task that updates the warnings, and so notifies, when the findings for instances change."""
     known: list[Finding] = []
 
     async def compare() -> None:

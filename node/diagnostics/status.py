@@ -1,7 +1,7 @@
-"""The status of the whole cluster: the findings of all members in one list, and what is protected at all.
+"""The status of the whole cluster: the findings of all members in one list, and how much of the cluster is protected.
 
-`lxd-node status` and the web UI show it. It must be quick when things are broken, so it names what has not answered
-instead of waiting for it.
+`lxd-node status` and the web UI show the status. It must be quick even when things are broken, so it lists the members
+and checks that have not answered instead of waiting for them.
 """
 
 from collections import Counter, defaultdict
@@ -33,7 +33,7 @@ from lxdnode.node.store.tables import View
 
 REPORT_PATH = "/internal/doctor?quick=true"
 CHECK_PATIENCE = 0.7
-"""Seconds that a member waits for its checks before it answers with the earlier results of the slow ones."""
+"""Seconds that a member waits for its checks. For a slower check, the member answers with the previous result."""
 _TRACES = (FindingType.FAILED_OVER, FindingType.DIVERGED_DATA)
 """The findings that still belong to an incident when its member is back."""
 _MEMBER_PATIENCE = 1.2
@@ -47,10 +47,10 @@ class ClusterFinding(Finding, frozen=True):
 
     Attributes:
         impact: `down` if a service is down, `risk` if something needs attention, or else `notice`.
-        members: The members that have the problem. It is empty if it concerns the cluster.
-        warnings: The UUIDs of its warnings, through which it can be acknowledged.
-        is_acknowledged: All of those are acknowledged, and the problem has not become worse since.
-        incident: The index of the incident of which it is a detail, or null.
+        members: The members that have the problem. It is empty if the problem concerns the whole cluster.
+        warnings: The UUIDs of the finding's warnings, through which the finding can be acknowledged.
+        is_acknowledged: All of those warnings are acknowledged, and the problem has not become worse since.
+        incident: The index of the incident that the finding is a detail of, or null.
     """
 
     impact: Impact = "notice"
@@ -61,7 +61,10 @@ class ClusterFinding(Finding, frozen=True):
 
 
 class Protection(msgspec.Struct):
-    """How much of the cluster one mechanism protects. The checks pass if there is nothing to check."""
+    """How much of the cluster one mechanism, such as failover or backups, protects.
+
+    The findings alone would not show this, because the checks also pass if nothing is protected.
+    """
 
     status: Literal["OK", "Incomplete", "No redundancy", "Not set up", "At risk", "Unknown"]
     message: str
@@ -199,7 +202,7 @@ def merge(reports: Mapping[str, Report], shared: Sequence[Finding] = ()) -> list
 def group(
     findings: Sequence[ClusterFinding], current: Sequence[Incident]
 ) -> tuple[list[ClusterFinding], list[Incident]]:
-    """Assign findings to the incidents of their causes, and drop the incidents of which nothing is left."""
+    """Assign each finding to the incident of the member in its `cause`, and drop the incidents without findings."""
 
     def belongs(finding: Finding, incident: Incident) -> bool:
         return finding.cause in incident.members and (incident.phase != "returned" or finding.type in _TRACES)

@@ -104,7 +104,7 @@ class Warnings:
         await self.check()
 
     def current(self) -> list[Finding]:
-        """Return the latest findings for which this member keeps warnings, and have them renewed if they are old."""
+        """Return the latest findings for which this member keeps warnings. If they are old, request new checks."""
         if trio.current_time() - self._recorded_at > _MAX_AGE:
             self._node.diagnostics_due.set()
         return self._own(report_of(self._outcomes))

@@ -1,7 +1,7 @@
 """Run the health checks of this member's instances, and record each change of their status.
 
-The handle has the latest result, also without quorum. The database has only the status, for events, warnings and the
-load balancers on other members. Every start and stop deletes that record.
+An instance's `InstanceHandle` has the latest result, even without quorum. The database has only the status, for events,
+warnings and the load balancers on other members. Every start and stop of the instance deletes the stored status.
 """
 
 import time
@@ -47,7 +47,7 @@ class HealthMonitor:
         self._watches: dict[InstanceHandle, _Watch] = {}
 
     def follow(self, live: InstanceHandle) -> None:
-        """Start, replace or end an instance's probes to match its applied configuration. It keeps its status."""
+        """Start, replace or end an instance's probes to match its applied configuration. The status is kept."""
         check = check_of(live.applied)
         old = self._watches.get(live)
         if check == (old and old.check):

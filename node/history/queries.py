@@ -45,13 +45,13 @@ from lxdnode.raft.storage.disk import Disk
 
 _CHANGED = "(hidden, changed)"
 REPLICATION = "replication"
-"""The author of the changes to standby replicas, which are shown only if that author is asked for."""
+"""The author recorded for changes to standby replicas. A query shows these changes only if it asks for this author."""
 MAX_SHOWN_BYTES = 16 * 1024
 """For records larger than this many bytes, the history shows only the size."""
 MAX_ENTRIES = 1000
 """Maximum number of history entries in one response."""
 ENTRY_ID = re.compile(r"([0-9]{1,18})(?:\.([0-9]{1,9}))?")
-"""The ID of an entry: its log index, followed by its place unless that is 0."""
+"""The form of a history entry's ID: its log index, followed by its `HistoryItem.place` unless that is 0."""
 _DIGITS = 18
 _CREATION = re.compile(r"(POST /1\.0/(networks|storage-pools)|PUT /1\.0/cluster)(\?.*)?")
 _SHORT_AUTHOR = re.compile(r"\w+:[0-9a-f]{12}")
@@ -189,7 +189,7 @@ def parse_query(values: Mapping[str, str], view: View) -> HistoryQuery:
 
 
 def with_member_names(view: View, result: QueryResult) -> QueryResult:
-    """Return the result of a query with its `members`."""
+    """Return the result of a query with the names of the cluster's members filled in as `members`."""
     return msgspec.structs.replace(result, members={id: member.name for id, member in view.all(MEMBERS)})
 
 

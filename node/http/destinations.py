@@ -22,7 +22,11 @@ _MAX_ADDRESSES = 32
 
 @dataclass(frozen=True)
 class DestinationFilter:
-    """Refuses loopback, link-local and multicast addresses, those of this host and of `member_hosts`, and `subnets`."""
+    """Decides which addresses the daemon must not connect to for a restricted client.
+
+    These are loopback, link-local and multicast addresses, the addresses of this host and of `member_hosts`, and
+    `subnets`.
+    """
 
     member_hosts: frozenset[str]
     subnets: frozenset[Subnet] = frozenset()

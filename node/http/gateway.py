@@ -1,7 +1,7 @@
 """Apply the daemon's proxy settings and destination filter to the HTTPS requests of a sandboxed program.
 
-A program follows redirects and resolves names by itself, so checking its first URL is not enough. With a filter, it
-runs in an empty network namespace, whose only way out is a CONNECT proxy in the daemon.
+A program follows redirects and resolves names by itself, so checking its first URL is not enough. If there is a filter,
+the program runs in an empty network namespace, whose only way out is a CONNECT proxy in the daemon.
 """
 
 import os

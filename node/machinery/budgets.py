@@ -1,7 +1,8 @@
 """Budgets: how many bytes a restricted client or a project can make the daemon keep (doc/projects.md, "Budgets").
 
-This module declares all budgets, and counts those for memory and the history. The rest is measured, so that no counter
-has to survive a crash: records in `projects/record_budget.py`, and logs in `instances/logs.py`.
+This module declares all budgets, and counts the use of the budgets for memory and for the history. The use of the other
+budgets is measured instead, so that no counter has to survive a crash. `projects/record_budget.py` measures records,
+and `instances/logs.py` measures logs.
 """
 
 from collections import Counter
@@ -58,18 +59,20 @@ LOGS = Budget(
 )
 HISTORY = Budget("changes in the history", 64 << 20, 0, "make fewer changes to large profiles and instances")
 HISTORY_REFILL = (16 << 20) / 3600
-"""Bytes per second by which the use of `HISTORY` falls."""
+"""Bytes per second by which a client's budget for the change history (`HISTORY`) refills."""
 LOGGED_SIZE = 16 << 10
-"""Bytes of an error message in the daemon's log. A message may quote the client's input."""
+"""Maximum bytes of an error message in the daemon's log. The limit exists because a message may quote client input."""
 
 
 class Account(NamedTuple):
-    """The restricted clients that share their budgets.
+    """A set of restricted clients that share their budgets, because they have the same projects and groups.
 
     Attributes:
-        projects: The projects that they may access. Rejected: the certificate, which a client can renew at will.
-        is_essential: The account for reading, deleting, starting and stopping, which must work when the other is full.
-        groups: The IDs of their groups, so that a viewer cannot use up the budgets of a project's operators.
+        projects: The projects that the clients may access. Rejected: a budget per certificate, because a client can
+            renew its certificate at will.
+        is_essential: This is the separate account for reading, deleting, starting and stopping. Those requests must
+            still work when the clients' ordinary account is full.
+        groups: The IDs of the clients' groups, so that a viewer cannot use up the budgets of a project's operators.
     """
 
     projects: frozenset[str]
@@ -78,14 +81,17 @@ class Account(NamedTuple):
 
 
 class Ledger:
-    """The use of one budget on this member, in bytes by account. The account None is never refused."""
+    """Counts how many bytes of one budget each account uses on this member. The account None has no limit."""
 
     def __init__(self, budget: Budget) -> None:
         self.budget = budget
         self.used = Counter[Hashable]()
 
     def is_full(self, account: Hashable) -> bool:
-        """Return whether an account has used up the budget. Its last item may exceed it, so no item is too large."""
+        """Return whether an account has used up the budget.
+
+        The account's last item may exceed the budget, so that no item is refused just for its size.
+        """
         return account is not None and self.used[account] >= self.budget.limit
 
     def check(self, account: Hashable) -> None:
@@ -100,7 +106,10 @@ class Ledger:
 
 
 class Charge:
-    """What one item takes from a budget, until `release` or the end of a `with` block. `size` excludes the overhead."""
+    """The bytes that one item takes from a budget, until `release` or the end of a `with` block.
+
+    `size` excludes the budget's overhead per item.
+    """
 
     def __init__(self, ledger: Ledger, account: Hashable, size: int = 0) -> None:
         self.account = account
@@ -137,7 +146,7 @@ class Charge:
 
 
 class Allowance:
-    """The use on this member of a budget that nothing releases, and that refills by `rate` bytes per second instead."""
+    """Counts the use of a budget on this member that works as a rate limit: it refills by `rate` bytes per second."""
 
     def __init__(self, budget: Budget, rate: float) -> None:
         self.budget = budget

@@ -6,23 +6,23 @@
 from enum import IntEnum, auto
 
 OUT_OF_ORDER = "lock is taken out of order"
-"""The message of that error."""
+"""The message that is logged when a task takes locks out of order."""
 
 
 class Rank(IntEnum):
-    """The position of a lock in the order. A task waits only for a higher rank than all that it holds."""
+    """The position of a lock in the lock order. A task may wait only for a rank above all the locks it holds."""
 
     MEMBERSHIP = auto()
     SERVER = auto()
     BATCH = auto()
-    """Work that locks instances one after another, such as the change of a profile."""
+    """Locks for work that locks instances one after another, such as the change of a profile."""
     REPLICATION = auto()
     INSTANCE = auto()
     VOLUME = auto()
     SENT = auto()
     RECEIVED = auto()
     STEP = auto()
-    """A step of the work on an instance or volume, such as setting up its pool or unpacking its image."""
+    """Locks for one step of the work on an instance or volume, such as setting up its pool or unpacking its image."""
     IMAGE = auto()
     MOUNT = auto()
     LEAF = auto()

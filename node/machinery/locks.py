@@ -29,16 +29,16 @@ while_waiting: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextV
 
 
 class Effect(Enum):
-    """What an action does to an instance or volume. It decides what may continue beside the action."""
+    """What an action does to an instance or volume. The effect decides which other work may continue meanwhile."""
 
     READS_FILES = auto()
     REPLACES_FILES = auto()
-    """Creates, moves, replaces or deletes the files."""
+    """The action creates, moves, replaces or deletes the files of the instance or volume."""
     SETTINGS = auto()
     SNAPSHOTS = auto()
-    """Renames or deletes snapshots."""
+    """The action renames or deletes snapshots."""
     POWER = auto()
-    """Starts or stops the instance."""
+    """The action starts or stops the instance."""
     FREEZER = auto()
 
 
@@ -71,7 +71,7 @@ class Action(Enum):
     MIGRATE = "migrate", Effect.READS_FILES, _LONG
     PUBLISH = "publish", Effect.READS_FILES, _LONG
     REPLICATE = "replicate", Effect.READS_FILES, _LONG
-    """The capture for a replication. Clients wait for it, as for `SCHEDULED`."""
+    """Capturing the data for a replication. Clients cannot predict it, so they wait instead of failing."""
     CREATE = "create", Effect.REPLACES_FILES, _LONG
     MOVE = "move", Effect.REPLACES_FILES, _LONG
     MOVE_TO_POOL = "move to another pool", Effect.REPLACES_FILES, _LONG
@@ -131,11 +131,13 @@ class _Request:
 class Locks:
     """In-process locks that serialize changes to an object on this host.
 
-    There is one lock per object ID. A released lock passes to the task that has waited longest, among those whose
-    other locks are free too. A task may take a lock again that it holds, so that a step can run alone or as a part of
-    larger work. Rejected: a `trio.Lock` per object. Three tasks that each want the same two pass them around for ever.
+    There is one lock per object ID. A released lock passes to the task that has waited longest, among the tasks whose
+    other locks are free too. A task may take a lock again that it already holds, so that a step can run alone or as a
+    part of larger work.
 
-    This class knows no records. To work on an existing instance or volume, use `instances/locking.py` or
+    Rejected: a `trio.Lock` per object. Three tasks that each want the same two locks would pass them around for ever.
+
+    This class does not read the database. To work on an existing instance or volume, use `instances/locking.py` or
     `storage/locking.py`, which read the record after the wait. `lock_order.py` has the order of the locks.
     """
 
@@ -153,7 +155,9 @@ class Locks:
 
     @asynccontextmanager
     async def hold_unless_busy(self, ids: Collection[str], action: Action, patience: float) -> AsyncIterator[None]:
-        """Lock instances, but do not wait indefinitely for a long action, even if that only gets a lock meanwhile.
+        """Lock instances like `hold`, but give up if a long action keeps one of the locks.
+
+        This also applies to a long action that gets a lock only during the wait.
 
         Raises:
             NodeError: A long action holds one of the locks after `patience` seconds, or after a multiple of that.
@@ -191,7 +195,7 @@ class Locks:
                 yield
 
     def hold_named(self, name: str, purpose: Action | str) -> AbstractAsyncContextManager[None]:
-        """Hold any other lock, such as `cluster`, for the duration of the block. `held` reports its purpose."""
+        """Hold a lock that has a name, such as `cluster`, instead of an object. `held` reports its `purpose`."""
         return self.hold_all_named([name], purpose)
 
     @asynccontextmanager
@@ -355,10 +359,10 @@ class Locks:
 
     @contextmanager
     def beside_holder(self, id: str) -> Iterator[None]:
-        """Stop an instance in the block although another task holds its lock.
+        """Let the block stop an instance although another task holds the instance's lock.
 
         An action that gets the lock meanwhile, and that could start the instance or replace its files, begins only
-        after the block. It would otherwise take the dying instance for a running one, and start it again.
+        after the block. That action would otherwise mistake the stopping instance for a running one, and restart it.
         """
         with self._registered(_Session(id, (Effect.POWER, Effect.REPLACES_FILES))):
             yield
@@ -394,7 +398,7 @@ class Locks:
 
     @property
     def is_any_object_held(self) -> bool:
-        """Whether any instance or volume is locked, except for a replication, which is frequent and changes none."""
+        """Whether any instance or volume is locked. Replications are ignored, because they change nothing."""
         return any(self.holder(id) not in (None, Action.REPLICATE) for id in self._holders)
 
     @property

@@ -1,7 +1,8 @@
-"""Work of several commits that completes or rolls back by itself, also after the daemon was killed.
+"""Sagas: work of several commits that completes or rolls back by itself, even after the daemon was killed.
 
-A saga writes an intent record before its first step, and has one function that concludes it from any state in between.
-The same function runs after a success, after a failure and in crash recovery, so the rare path is the usual one.
+Before its first step, a saga writes an intent record, which is a local file that describes the work. Each saga has one
+function, its conclusion, that completes the work or rolls it back from any state. The same function runs after a
+success, after a failure and in crash recovery. Crash recovery therefore uses code that runs every day.
 """
 
 import uuid
@@ -20,15 +21,15 @@ from lxdnode.node.machinery.tasks import Task
 
 logger = structlog.get_logger(__name__)
 Objects = tuple[Collection[str], Collection[str]]
-"""The IDs of instances and of custom volumes."""
+"""The IDs of the instances and of the custom volumes that a saga works on."""
 
 
 class Abandoned(NodeError):
-    """Raised by a conclusion that has failed and must not be retried, because that could undo newer work."""
+    """Raised by `Saga.conclude` if it has failed and must not be retried, because a retry could undo newer work."""
 
 
 class NotUndone(NodeError):
-    """A step of a saga has failed, and so has its conclusion. The attributes are the two messages."""
+    """A step of a saga has failed, and `Saga.conclude` has failed too. The attributes are the two error messages."""
 
     def __init__(self, failure: str, obstacle: str) -> None:
         super().__init__(f"{failure}. Undoing the earlier steps has failed too: {obstacle}")
@@ -37,11 +38,11 @@ class NotUndone(NodeError):
 
 
 class Progress(Generic[N]):
-    """One run of a saga.
+    """The state of one run of a saga.
 
     Attributes:
-        intent: Its record as last saved.
-        has_failed: A step has raised an error in this process, which a client is waiting to hear.
+        intent: The intent record as it was last saved.
+        has_failed: A step has raised an error in this process, and a client is waiting for that error.
     """
 
     def __init__(self, local_state: LocalState, kind: StateKind[N], key: str, intent: N) -> None:
@@ -58,7 +59,7 @@ class Progress(Generic[N]):
         self.intent = intent
 
     async def end(self) -> None:
-        """Durably delete the intent record, so that nothing is concluded."""
+        """Durably delete the intent record, so that `Saga.conclude` is not called for this run."""
         await self._local_state.delete(self._kind, self.key, durably=True)
         self.is_ended = True
 
@@ -141,7 +142,7 @@ class Sagas:
         ]
 
     def unfinished_objects(self) -> Objects:
-        """Return what the interrupted sagas concern."""
+        """Return the IDs of the instances and custom volumes that interrupted sagas were working on."""
         instances: list[str] = []
         volumes: list[str] = []
         with log_recovery_errors():  # The records may be unreadable.
@@ -152,13 +153,13 @@ class Sagas:
         return instances, volumes
 
     async def prepare(self) -> None:
-        """Do what the interrupted sagas need before the crash recovery of single instances and volumes."""
+        """Run `Saga.prepare` for the interrupted sagas, before the crash recovery of single instances and volumes."""
         for saga, progress in self._unfinished():
             if saga.prepare:
                 await saga.prepare(progress)
 
     async def recover(self, nursery: trio.Nursery) -> None:
-        """Lock the objects of the interrupted sagas, and conclude these in `nursery` once the daemon is ready."""
+        """Lock the objects of the interrupted sagas, and conclude the sagas in `nursery` once the daemon is ready."""
         unfinished = [saga for saga in self._unfinished() if any(saga[0].objects(saga[1].intent))]
         if unfinished:
             await nursery.start(self._resume, unfinished)

@@ -1,6 +1,6 @@
-"""Run the daemon's background tasks. An error in one is logged, shown by `doctor` and in the metrics, and retried.
+"""Run the daemon's background tasks. A task's error is logged, shown by `doctor` and in the metrics, and retried.
 
-Raft and the failover lease do not run here: a member must not stay up without them.
+Raft and the failover lease do not run as such tasks, because a member must not stay up if either of them fails.
 """
 
 import math
@@ -29,7 +29,7 @@ _WAIT_LOG_INTERVAL = 300.0
 
 
 class Wakeup:
-    """Requests that a task runs again. A request during a step causes one more step."""
+    """A signal that makes a background task run again. A signal during a step of the task causes one more step."""
 
     def __init__(self) -> None:
         self.event = trio.Event()
@@ -64,7 +64,7 @@ class Task:
 
 
 class Subject(NamedTuple):
-    """The work that an error concerns: an action, as in `JobKind`, on the object with a record in a table."""
+    """Identifies the work that an error concerns: an action, as in `JobKind`, and the table and ID of its object."""
 
     action: str
     table: str
@@ -123,7 +123,7 @@ class TaskRunner:
         await self._step_until_success(Task(name, work))
 
     def report(self, name: str, error: Exception, subject: Subject = STEP) -> None:
-        """Record an error of a task, and log it unless it is a repetition. A lost quorum is no fault of the task."""
+        """Record an error of a task, and log the error unless it repeats. A lost quorum is not the task's error."""
         cause = first_exception(error)
         message = error_message(cause)
         status = self.statuses[name]

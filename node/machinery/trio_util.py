@@ -49,8 +49,8 @@ async def run_until(function: Callable[[], Awaitable[T]], *ends: Callable[[], Aw
 async def take_turn() -> None:
     """Yield to the event loop between two slices of a long computation.
 
-    Of all tasks that wait here, one continues per pass of the event loop. After plain checkpoints they would all run in
-    each pass, and Raft, which needs several passes to answer a message, would wait for the sum of their slices.
+    Only one of the tasks that wait here continues in each pass of the event loop. With plain checkpoints, all of them
+    would run in each pass. Raft needs several passes to answer a message, and would wait for all their slices.
     """
     if (turns := _turns.get()) is None:
         _turns.set(turns := trio.Lock())

@@ -21,7 +21,7 @@ from lxdnode.node.machinery.tasks import Subject, TaskRunner
 logger = structlog.get_logger(__name__)
 
 Work = Callable[[str], Awaitable[float | None]]
-"""Takes the ID of its object. Returns the seconds after which it must run again, or None if it is done."""
+"""A job's function. It takes the ID of its object, and returns the seconds until it must run again, or None if done."""
 _GRACE = 5.0
 """Seconds for which a job must have failed before that is a finding. Many errors end with the next attempt."""
 
@@ -69,14 +69,14 @@ class _Job:
 
 
 class WorkQueue:
-    """Runs jobs in the order in which they are due, while `run` runs. Earlier requests wait for that.
+    """Runs jobs in the order in which they are due. Jobs that are requested before `run` is called wait until then.
 
     Args:
-        name: The background task under which its errors are counted in the metrics.
+        name: The background task under which the queue's errors are counted in the metrics.
         concurrency: How many jobs may run at once.
 
     Attributes:
-        errors: The last error of each job that is being retried, even if it only waits for the cluster.
+        errors: The last error of each job that is being retried, even if the job only waits for the cluster.
     """
 
     def __init__(self, tasks: TaskRunner, name: str, concurrency: float = math.inf) -> None:
@@ -97,7 +97,7 @@ class WorkQueue:
         self._schedule(job, max(trio.current_time() + delay, job.not_before))
 
     def start(self, kind: JobKind, id: str, work: Callable[..., Awaitable[object]], *arguments: object) -> None:
-        """Run `work(*arguments)`, which must be neither repeated nor merged. Its error is a finding for a minute."""
+        """Run `work(*arguments)` once, without retries or merging. An error is shown as a finding for a minute."""
         once = partial(self._tasks.run_once, self._name, kind.on(id), work, *arguments)
         self._schedule(_Job(kind, id, lambda _id: once()), trio.current_time())
 

@@ -10,7 +10,7 @@ from lxdnode.node.store.tables import View
 
 
 async def add_samples(samples: Samples, node: Node, coverages: Coverages) -> None:
-    """Add this member's objects and, on the leader, the targets and the objects of offline members."""
+    """Add the backup metrics of this member's objects. The leader also adds targets and offline members' objects."""
     view = node.store.view()
     if not view.raw_records(TARGETS.name, ""):
         return

@@ -1,7 +1,8 @@
 """A ring file with a week of usage samples. All functions block.
 
 Each minute of the week has a fixed slot, so the file needs no index and no compaction, and never exceeds 197 KiB. A
-slot names its minute, which tells it from a hole and from an earlier week. Nothing is synced: a power cut leaves a gap.
+slot stores the minute that it is for, so that an unwritten slot or a slot from an earlier week can be recognized. The
+file is never synced, so a power cut leaves a gap.
 """
 
 import math

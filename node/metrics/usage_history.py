@@ -27,7 +27,7 @@ from lxdnode.node.state import Node
 from lxdnode.node.store.tables import View
 
 MEMBER = "member"
-"""The subject that stands for this member. All others are instance IDs."""
+"""The `subject` for the usage of this member as a whole. All other subjects are instance IDs."""
 _DIRECTORY = "usage"
 _PERIODS = {"hour": (60, 1), "day": (24 * 60, 5), "week": (SLOTS, 30)}
 """The length and the step of each period, in minutes."""
@@ -39,7 +39,7 @@ _PATIENCE = 1.0
 
 
 class UsageHistory(msgspec.Struct):
-    """Samples between two Unix times, oldest first, at multiples of `step` seconds. A step without data has none."""
+    """Usage samples between two Unix times, oldest first, every `step` seconds. Steps without data are left out."""
 
     start: int
     end: int
@@ -56,7 +56,10 @@ class Counters(NamedTuple):
     sent: int
 
     def since(self, old: "Counters", seconds: float) -> tuple[float, ...]:
-        """Return the figures of a `UsageSample`. A counter falls when an instance restarts or loses an interface."""
+        """Return the figures of a `UsageSample` for the `seconds` since the reading `old`.
+
+        A counter can be lower than in `old`, because the instance has restarted or has lost an interface.
+        """
         cpu, _, received, sent = (max(now - then, 0) / seconds for now, then in zip(self, old, strict=True))
         return cpu, self.memory, received, sent
 
@@ -72,7 +75,7 @@ async def read(node: Node, subject: str, period: str) -> UsageHistory:
 
 
 class UsageRecorder:
-    """Its `task` takes the samples."""
+    """Samples the usage of this member and its running instances, in the background task `task`."""
 
     def __init__(self, node: Node, runner: Runner) -> None:
         self._node = node
