@@ -1,7 +1,7 @@
-"""Addresses of members that an administrator has given this host, and that the database does not have yet.
+"""Address overrides: new member addresses that an administrator has given this host, and that the database lacks.
 
-Members that all have new addresses cannot reach a quorum to record them. An override therefore says where this member
-listens or dials, until the database has a newer address for the member in question.
+If all members get new addresses, they cannot reach a quorum to record those addresses. An override therefore tells this
+member where to listen or to connect, until the database has a newer address for the member in question.
 """
 
 import re
@@ -58,7 +58,7 @@ class AddressOverrides:
         return self.address_of(member) != member.address
 
     def observe(self, numbers: Collection[int], now: float) -> None:
-        """Note the IDs of the overridden members that could record their address at this time, in seconds."""
+        """Note which members with an override could record their own address at the time `now`, in seconds."""
         self._seen_since = {number: self._seen_since.get(number, now) for number in numbers}
 
     def is_contradicted(self, member: Member, now: float) -> bool:
@@ -66,7 +66,10 @@ class AddressOverrides:
         return self.is_overridden(member) and now - self._seen_since.get(member.number, now) >= _TIME_TO_RECORD
 
     async def replace(self, members: Sequence[Member], addresses: Mapping[int, str]) -> bool:
-        """Save the host:port of each member, by ID, where it differs from the record. Return whether that is a change.
+        """Save an override for each member whose host:port in `addresses`, by ID, differs from its record.
+
+        Returns:
+            Whether the overrides have changed.
 
         Raises:
             OSError: The file cannot be written. The previous overrides stay in effect.

@@ -34,7 +34,7 @@ from lxdnode.raft.fsm.transaction import SCHEMA_VERSION
 
 
 def has_three_voters(view: View) -> bool:
-    """Return whether the members and `cluster.max_voters` allow the three voters that survive the loss of one."""
+    """Return whether the members and `cluster.max_voters` allow three voters, so that one voter may fail."""
     return min(len(members(view)), int(value_of(view, 0, "cluster.max_voters"))) >= 3
 
 
@@ -229,7 +229,7 @@ def activate_key(tx: Tx, number: int, own: KeyPair) -> None:
 
 
 def check_address_unused(view: View, number: int, address: str) -> None:
-    """Raise Invalid if a member other than the one with the ID `number` has an address."""
+    """Raise Invalid if `address` belongs to any member other than the member with the ID `number`."""
     for other in members(view):
         if other.number != number and other.address == address:
             raise Invalid(f"cluster already has node with address {address}")
@@ -335,10 +335,11 @@ def joining(view: View, name: str) -> Member | None:
 
 
 class IncarnationMismatch(Exception):
-    """A request named a different daemon run (incarnation) of a member than the one on record.
+    """A request named a different daemon run (incarnation) of a member than the run on record.
 
-    The exception's argument is the current incarnation ID. This is deliberately not a `NodeError`, which would need a
-    read barrier to confirm it. If that timed out, the member would fail to contradict a removed server.
+    The exception's argument is the current incarnation ID. This is deliberately not a `NodeError`, because a
+    `NodeError` must be confirmed with a read barrier. If that barrier timed out, this member would fail to contradict a
+    removed server.
     """
 
 

@@ -18,9 +18,9 @@ class JoinPayload(msgspec.Struct):
         member_config: (entity, name, key, value) tuples. If empty, as with a preseed, `pools` and `networks` must match
             the cluster's.
         addresses: The server's address settings.
-        has_authority: Whether it is in PKI mode.
+        has_authority: Whether the server is in PKI mode.
         password: The trust password, or a join token.
-        witness: It joins with the role `witness`, and gets no pools and networks.
+        witness: The server joins with the role `witness`, and gets no pools and networks.
     """
 
     name: str

@@ -92,7 +92,7 @@ class Members:
         return _flags_decoder.decode(report).pool_contents if report else {}
 
     def without_lease(self) -> set[int]:
-        """Return the IDs of the members that report `lacks_lease`, for example because their disk is full."""
+        """Return the IDs of the members that report having no failover lease, for example due to a full disk."""
         reports = self._store.log.reports().items()
         return {number for number, report in reports if report and _flags_decoder.decode(report).lacks_lease}
 
@@ -140,7 +140,10 @@ class Members:
         return max(len(self.reachable() & set(raft_members.voters)) - raft_members.quorum, 0)
 
     def is_dispensable(self) -> bool:
-        """Return whether the voters that respond and are not shutting down are a quorum without this member."""
+        """Return whether the cluster keeps its quorum without this member.
+
+        Only the voters that respond and are not shutting down count.
+        """
         raft_members = self._store.log.status().members
         staying = self.reachable() - self.stopping() - {self._store.member}
         return len(staying.intersection(raft_members.voters)) >= raft_members.quorum
@@ -150,7 +153,7 @@ class Members:
         return self._store.log.status().has_quorum
 
     def has_lost_quorum(self) -> bool:
-        """Return whether this member reaches too few voters for a quorum. During an election, that is not the case."""
+        """Return whether this member reaches too few voters for a quorum. An election alone does not count."""
         return bool(self._store.log.status().missing)
 
     def memory(self) -> dict[int, "Memory"]:
@@ -171,7 +174,7 @@ class Members:
 
 
 def voter_traits(view: View) -> dict[int, VoterTraits]:
-    """Return what the choice of voters considers about each member, by ID."""
+    """Return, by member ID, the properties of each member that matter when the leader chooses voters."""
     settings = {member.number: settings_of(view, member.number) for member in members(view)}
     return {number: VoterTraits(own.failure_domain, own.is_witness) for number, own in settings.items()}
 
@@ -225,7 +228,7 @@ def _read_memory() -> Memory:
 
 
 def local_report(memory: Memory | None = None, flags: _Flags | None = None, replication: bytes = b"") -> bytes:
-    """Return what this member sends with its heartbeats: its version, its memory, its flags and its replication."""
+    """Return the report that this member sends with its heartbeats: version, memory, flags and replica status."""
     version = DaemonVersion(VERSION, SCHEMA_VERSION)
     parts = version, memory or _read_memory(), flags or _Flags(), _Replication(replication)
     return msgspec.msgpack.encode({key: value for part in parts for key, value in msgspec.structs.asdict(part).items()})

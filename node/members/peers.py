@@ -27,7 +27,7 @@ from lxdnode.raft.consensus.membership import is_removed
 
 RAFT_PROTOCOL = "lxd-node-raft/2"
 HTTP_PROTOCOL = "lxd-node-http/1"
-"""ALPN name of HTTP/1.1 between members. Another server, such as LXD, is recognized by not knowing it."""
+"""ALPN name of HTTP/1.1 between members. A server that does not know this name, such as LXD, is not a member."""
 MEMBER_SNI = "member.lxd-node"
 """TLS server name (SNI) that asks a member to present its own certificate instead of the cluster's."""
 _CONNECT_TIMEOUT = 4.0

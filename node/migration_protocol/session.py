@@ -1,7 +1,7 @@
-"""Source and sink of LXD's migration protocol.
+"""The two sides of LXD's migration protocol: the source, which sends, and the sink, which receives.
 
 Headers and results go over the control websocket. Volumes go over the `fs` websocket, by rsync or as send
-streams. Each side is told when the other fails.
+streams. Each side is told when the other side fails.
 """
 
 import math
@@ -395,7 +395,10 @@ class Sink:
 
     @property
     def compares_contents(self) -> bool:
-        """Whether the agreed passes can update earlier files reliably. LXD compares only sizes and times."""
+        """Whether the agreed transfer method compares file contents, and so can reliably update earlier files.
+
+        LXD compares only sizes and times.
+        """
         return self._features >= {"delete", *_FIRST_PASS_CHECKSUM}
 
     def offers_streams(self, stream_format: str) -> bool:

@@ -170,7 +170,7 @@ def update(tx: Tx, name: str, description: str, config: Mapping[str, str]) -> No
 
 
 def delete(tx: Tx, name: str) -> None:
-    """Delete a channel. The leader then forgets what was sent to it."""
+    """Delete a notification channel. The leader then forgets what was sent to that channel."""
     tx.delete(CHANNELS, tx.get_by_name(CHANNELS, name)[0])
     tx.release_name(CHANNELS.kind, name)
 

@@ -1,4 +1,7 @@
-"""Send what is due in a ledger to all channels, with pauses between messages and retries after failures."""
+"""Send the notifications that are due to all channels, with pauses between messages and retries after failures.
+
+A `Ledger` has the current problems, and records what each channel has already been told.
+"""
 
 import math
 import time
@@ -38,10 +41,13 @@ class Sender:
         self.attempts = Counter[tuple[str, bool]]()
 
     async def send(self, id: str, channel: Channel, problems: Sequence[Problem]) -> str:
-        """Send a message, and return "", or an error that has affected only some of the recipients.
+        """Send one message about `problems` to a channel.
+
+        Returns:
+            "" on success, or an error message if only some of the recipients were refused.
 
         Raises:
-            NodeError: The message has not been accepted. The text has no secret.
+            NodeError: The message has not been accepted. The error's text has no secret.
         """
         is_sent = False
         try:
@@ -71,10 +77,10 @@ class _Pace:
 
 
 class Dispatcher:
-    """Keeps the channels informed about one ledger. Set `wakeup` after changing it, or after a channel has changed.
+    """Notifies the channels of the problems in one `Ledger`. Set `wakeup` after the ledger or a channel changes.
 
     Args:
-        save: Stores the ledger. If it fails, messages are still sent: a full disk is one of the things to report.
+        save: Stores the ledger. If that fails, messages are still sent, because a full disk must be reported too.
         confirm: Awaited before each message. It raises Unavailable if this member may no longer send.
     """
 

@@ -1,7 +1,8 @@
-"""Track problems over time, and decide what each channel still has to be told.
+"""Track problems over time, and decide what each notification channel still has to be told.
 
-There is no queue of messages. A message is the difference between the problems and what a channel was last told, so a
-storm, or a receiver that is down, needs no more memory than the problems themselves.
+There is no queue of messages. The `Ledger` records the problems and what each channel was last told, and a message is
+the difference between the two. A flood of changes, or a receiver that is down, therefore needs no more memory than the
+problems themselves.
 """
 
 import hashlib
@@ -24,7 +25,7 @@ from lxdnode.node.records.notifications import (
 )
 
 KEEP_ENDED = 86400.0
-"""Seconds for which an ended problem is kept, and so for which sending its end is retried."""
+"""Seconds for which an ended problem is kept. The notification of its end is retried for that long."""
 MAX_ENDED = 2000
 _MAX_DELAY = 3600.0
 """The longest time in seconds for which a flapping problem must stay away to count as ended."""
@@ -35,13 +36,13 @@ _REBOOT = 3600.0
 
 
 def key_of(problem: Problem) -> str:
-    """Return what identifies a problem over time. An event stays the same when another member reports it."""
+    """Return the key that identifies a problem over time. An event has the same key whichever member reports it."""
     identity = (0 if problem.is_event else problem.member, problem.type, problem.subject)
     return hashlib.sha256(msgspec.json.encode(identity)).hexdigest()[:16]
 
 
 class Ledger(msgspec.Struct):
-    """The problems by `key_of`, and the deliveries by channel ID. All times are Unix times."""
+    """The known problems, by `key_of`, and what each channel was told, by channel ID. Times are Unix times."""
 
     problems: dict[str, Problem] = {}
     deliveries: dict[str, Delivery] = {}
@@ -51,11 +52,14 @@ class Ledger(msgspec.Struct):
         return Ledger(dict(self.problems), dict(self.deliveries))
 
     def open_keys(self, member: int) -> set[str]:
-        """Return the keys of a member's current problems, or with 0, of the cluster-wide ones."""
+        """Return the keys of a member's current problems. Member 0 stands for the cluster-wide problems."""
         return {key for key, problem in self.problems.items() if problem.member == member and not problem.ended_at}
 
     def update(self, member: int, found: Iterable[Problem], now: float, skipped: Collection[str] = ()) -> None:
-        """Record all current problems of a member. Its others have ended, unless their check is in `skipped`."""
+        """Record all current problems of a member.
+
+        Any earlier problem of the member that is not in `found` has ended, unless its check is in `skipped`.
+        """
         current = {key_of(problem): problem for problem in found}
         for key in self.open_keys(member) - current.keys():
             if self.problems[key].check not in skipped:
@@ -64,7 +68,7 @@ class Ledger(msgspec.Struct):
             self.problems[key] = _seen_again(self.problems.get(key), problem, now)
 
     def prune(self, channel_ids: Collection[str], now: float) -> float:
-        """Forget old problems and deleted channels, and return when the next problem is old."""
+        """Forget old problems and deleted channels. Return the time at which the next problem can be forgotten."""
         ended = sorted(
             ((problem.ended_at, key) for key, problem in self.problems.items() if problem.ended_at), reverse=True
         )
@@ -81,10 +85,11 @@ class Ledger(msgspec.Struct):
         return kept[-1][0] + KEEP_ENDED if kept else math.inf
 
     def due(self, id: str, channel: Channel, now: float, silent: Collection[str] = ()) -> tuple[list[Problem], float]:
-        """Return the problems to send to a channel now, and when the next one is due.
+        """Return the problems to send to a channel now, and the time at which the next problem is due.
 
         Args:
-            silent: The names of the members that do not respond. What they may have caused waits for their story.
+            silent: The names of the members that do not respond. A problem that such a member may have caused is held
+                back until the member's incident is reported.
         """
         stories = {problem.subject: problem for problem in self.problems.values() if problem.type == MEMBER_OFFLINE}
         rules = _Rules(id, channel, stories, silent)
@@ -106,7 +111,7 @@ class Ledger(msgspec.Struct):
         return [problem for problem in due if not is_silent(problem)], later
 
     def mark_sent(self, id: str, problems: Iterable[Problem]) -> None:
-        """Record that a channel was told of problems, which may have changed since."""
+        """Record that a channel was told of `problems`. The problems may have changed since they were sent."""
         for told in problems:
             if (problem := self.problems.get(key := key_of(told))) is not None:
                 state = RESOLVED if told.ended_at else told.severity

@@ -22,10 +22,10 @@ _SOCKET_TIMEOUT = 20.0
 
 
 async def send(channel: Channel, message: Message) -> list[str]:
-    """Hand a message to the channel's mail server, and return the recipients that it has refused, if not all.
+    """Send a message through the channel's mail server, and return the recipients that the server refused.
 
     Raises:
-        NodeError: The server has not accepted the message. The text has no secret.
+        NodeError: The server has not accepted the message for any recipient. The error's text has no secret.
     """
     session = _Session(channel, await client.tls_context(client.pin(setting(channel, "certificate"))))
     try:

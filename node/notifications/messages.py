@@ -74,7 +74,7 @@ def compose(view: View, member: int, channel: Channel, problems: Sequence[Proble
 
 
 def describe(item: Item) -> str:
-    """Return the paragraph for an item."""
+    """Return the paragraph of text that describes one problem in a notification."""
     place = f" on {item.location}" if item.location else ""
     if item.ended_at:
         return f"RESOLVED{place}, from {item.started_at:%F %T} to {item.ended_at:%F %T} UTC: {item.message}."
@@ -82,7 +82,7 @@ def describe(item: Item) -> str:
 
 
 def describe_omitted(count: int) -> str:
-    """Return the paragraph for the items that a text does not list."""
+    """Return the paragraph that says how many problems a notification's text has left out."""
     return f"And {count} more. Run: lxc warning list"
 
 

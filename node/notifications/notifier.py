@@ -33,7 +33,7 @@ from lxdnode.raft.node import RaftNode
 
 REPORT_PATH = "/internal/notifications/problems"
 MAX_PROBLEMS = 500
-"""Problems that one member reports. The least severe ones wait until others have ended."""
+"""Maximum number of problems that one member reports. The least severe problems wait until others have ended."""
 _BATCH_SIZE = 50
 _POLL_INTERVAL = 1.0
 """Seconds between looks at the heartbeats, whose absence causes no event."""
@@ -57,7 +57,10 @@ class Observation(msgspec.Struct):
 
 
 class Notifier:
-    """This member's part in notifications. Without a channel, it does nothing. See `QuorumReporter` for the story."""
+    """Reports this member's problems to the leader and, on the leader, sends the notifications.
+
+    Without a notification channel, it does nothing. `quorum_story` is the `story` of `QuorumReporter`.
+    """
 
     def __init__(self, node: Node, quorum_story: Callable[[], Awaitable[str]]) -> None:
         self._node = node
@@ -71,7 +74,7 @@ class Notifier:
         self._report = Wakeup()
 
     def tasks(self, raft: RaftNode, *events: str) -> tuple[Task, ...]:
-        """Return the background tasks. A change in one of the tables `events` has the diagnostic checks run."""
+        """Return the background tasks. A change in any table named in `events` triggers the diagnostic checks."""
         return (
             Task("notification-triggers", self._on_change, tables=[CHANNELS.name, RECOVERY.name, *events]),
             Task("notification-reports", self._send_report, wakeup=self._report),

@@ -1,6 +1,7 @@
-"""Report the loss and the return of quorum, from one member of each partition.
+"""Report the loss and the return of quorum, from one member of each network partition.
 
-Nothing can be committed meanwhile, so the members ask each other who speaks, and the speaker's ledger is a file.
+Without a quorum, nothing can be committed. The members therefore ask each other which of them reports the loss. That
+member, the speaker, records what it has sent in a local file.
 """
 
 import time
@@ -30,11 +31,11 @@ _ASK_INTERVAL = 5.0
 
 
 class QuorumState(msgspec.Struct):
-    """What a member knows about the quorum.
+    """A member's answer when the other members ask who reports a loss of quorum.
 
     Attributes:
-        is_speaking: It has taken on reporting the current loss of quorum.
-        can_speak: It knows a channel, and is still part of the cluster.
+        is_speaking: The member has taken on reporting the current loss of quorum.
+        can_speak: The member knows a notification channel, and is still part of the cluster.
     """
 
     has_quorum: bool
@@ -62,7 +63,7 @@ class QuorumReporter:
         self.dispatcher = Dispatcher(node, sender, ledger or Ledger(), partial(file.put, _KIND, _NAME))
 
     def state(self) -> QuorumState:
-        """Return this member's answer to the others."""
+        """Return whether this member reports, or could report, a loss of quorum. The other members ask for this."""
         node = self._node
         can_speak = channels.exist(node.store.view()) and not node.store.exclusion_reason
         return QuorumState(

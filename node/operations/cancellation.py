@@ -42,7 +42,7 @@ class Cancellation:
             self.step.request()
 
     def postpone(self) -> None:
-        """Like `request`, for work that the daemon itself stops, and will begin again."""
+        """Interrupt the work as `request` does, when the daemon itself stops the work to begin it again later."""
         self.is_postponed = True
         self.request()
 
@@ -90,7 +90,9 @@ def point_of_no_return() -> None:
 
 @contextmanager
 def step() -> Iterator[Cancellation]:
-    """Limit a `point_of_no_return` to the block. A client may still cancel after it, which prevents the next step.
+    """Run the block as one step of an operation, so that a `point_of_no_return` applies only until the block ends.
+
+    A client may still cancel the operation afterwards, which prevents the next step.
 
     Raises:
         OperationCancelled: The operation was cancelled before the block.
@@ -109,7 +111,7 @@ def step() -> Iterator[Cancellation]:
 
 @contextmanager
 def shielded() -> Iterator[None]:
-    """Ignore a client's cancellation in the block, which undoes earlier work."""
+    """Ignore a client's cancellation during the block. Use this for a block that undoes earlier work."""
     token = current.set(None)
     try:
         yield

@@ -32,9 +32,10 @@ logger = structlog.get_logger(__name__)
 
 TYPES = ("logging", "operation", "lifecycle")
 QUEUE_LIMIT = 16384
-"""Maximum queued messages per listener. It is then disconnected, so that it never silently misses an operation's end.
+"""Maximum queued messages per listener.
 
-`lxc stop --all` produces about ten messages per instance at once. Listeners share the message strings.
+A listener with a full queue is disconnected, so that it never silently misses an operation's end. `lxc stop --all`
+produces about ten messages per instance at once. Listeners share the message strings.
 """
 _MIN_BACKLOG = 64 << 10
 """Bytes that a listener may always queue, so that it is not disconnected because another of its account is slow."""

@@ -1,8 +1,8 @@
-"""The file in which a member keeps the outcomes of its operations across restarts (doc/operations.md, "Results").
+"""The journal: a file in which a member keeps the outcomes of its operations across restarts.
 
-Each line is a `JournalEntry`, and the last line for an ID counts.
-No operation waits for its line, and lines are not synced:
-a missing line only makes an outcome unknown. The file is read on demand, and so costs neither memory nor startup time.
+Each line is a `JournalEntry`, and the last line for an ID counts. No operation waits for its line, and lines are not
+synced, because a missing line only makes an outcome unknown. The file is read on demand, and so costs neither memory
+nor startup time. See doc/operations.md, "Results".
 """
 
 import os
@@ -28,7 +28,7 @@ logger = structlog.get_logger(__name__)
 FILE_NAME = "operations.jsonl"
 RETENTION = 7 * 24 * 3600.0
 KEPT_SIZE = 4 << 20
-"""Bytes that a compaction keeps. The file is compacted when it has grown by half of that."""
+"""Bytes of the journal that a compaction keeps. The file is compacted when it has grown by half of this size."""
 _FIELD_SIZE = 4096
 _MAX_UNWRITTEN = 2000
 _RESULT_KEYS = frozenset("backups fingerprint name refreshed return size snapshot updated volumes warnings".split())

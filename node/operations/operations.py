@@ -40,10 +40,13 @@ logger = structlog.get_logger(__name__)
 LISTED_SECONDS = 5.0
 """Seconds for which a finished operation is still listed, as in LXD."""
 LONG_SECONDS = 1.0
-"""Seconds after which an operation is long: the journal then has it while it runs, and lists it afterwards."""
+"""Seconds after which an operation counts as long.
+
+A long operation is written to the journal while it still runs, and is listed from the journal afterwards.
+"""
 RESTARTED = "the daemon was restarted"
 WAITING = {"queue_progress": "Waiting for other operations"}
-"""The metadata of an operation that waits for its turn. Clients show the keys that end in `_progress`."""
+"""The metadata of an operation that is queued behind other heavy work. Clients show the keys ending in `_progress`."""
 _UNKNOWN_OUTCOME = "The operation may have taken effect: check that before repeating it"
 PENDING, RUNNING, CANCELLING, SUCCESS, FAILURE, CANCELLED = 105, 103, 104, 200, 400, 401
 STATUSES = {
@@ -149,8 +152,8 @@ class Operation:
     def update(self, *, metadata: Mapping[str, Any] | None = None, resources: Resources = None) -> None:
         """Replace the operation's metadata, resources or both, and publish the change.
 
-        This does nothing once the operation has ended. Its work may still go on, after a commit whose outcome was
-        unknown for a while, and must not be cut short by a report of its progress.
+        This does nothing once the operation has ended. It does not raise then, because the work may still be going on,
+        after a commit whose outcome was unknown for a while. A progress report must not cut that work short.
         """
         if self.is_final:
             return
@@ -497,7 +500,10 @@ class Operations:
         return await self.journal.find(id) if parse_id(id) else None
 
     async def history(self) -> list[JournalEntry]:
-        """Return last week's long and failed operations, except those that `all` returns before or after the call."""
+        """Return last week's long and failed operations from the journal.
+
+        Operations that `all` returns before or after the call are left out.
+        """
         current = set(self._known)
         return [
             entry for entry in await self.journal.listed() if entry.id not in current and entry.id not in self._known

@@ -1,17 +1,21 @@
-"""Admit heavy work: a few turns for each tenant's project, and shared slots that go to the projects in rotation.
+"""Limit how much heavy work runs at once on this member, and share the capacity fairly between projects.
 
-Work is heavy if its cost grows with the amount of data. It runs outside its project's limits (doc/projects.md, "Heavy
-work"). An operation declares it with `Operations.create(heavy=...)`, and takes its turn before it locks anything.
+Work is heavy if its cost grows with the amount of data. Such work runs outside its project's resource limits
+(doc/projects.md, "Heavy work"). A turn is the permission for one piece of heavy work to run. A tenant is a restricted
+project or client. Each tenant's project gets a few turns, and the shared slots go to the projects in rotation.
+
+An operation declares heavy work with `Operations.create(heavy=...)`, and waits for its turn before it locks anything.
 Rejected: limiting each command that reads an archive. That missed all other work, and made an operation wait while it
 held locks that other projects needed.
 
-A tenant decides how long its commands, and so the locks of its instances, take. Its turn therefore gives up the shared
-slot while it waits for either. It continues without waiting again, because it may hold locks by then.
+A tenant controls how long its commands take, and so how long its instances stay locked. A tenant's turn therefore gives
+up the shared slot while it waits for such a command or lock. Afterwards the work continues without waiting for a slot
+again, because it may hold locks by then.
 
 Nothing tells in advance how long a replication or a backup takes. Such work therefore begins in a lane for short work,
-and moves on to the next lane when it outlasts that one. Each lane has the same limits. If the next lane is full, the
-work is abandoned, and begins again when it gets a turn there (`restartable`). Rejected: pausing the work, which would
-keep its locks and its connections.
+and moves on to the next lane when it exceeds the lane's time. Each lane has the same limits. If the next lane is full,
+the work is abandoned, and begins again when it gets a turn there (`restartable`). Rejected: pausing the work, which
+would keep its locks and its connections.
 """
 
 from collections import Counter, deque
@@ -38,13 +42,13 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, kw_only=True)
 class Limits:
-    """How much of one kind of work a member runs at a time.
+    """How many pieces of one kind of heavy work a member runs at a time.
 
     Attributes:
-        per_project: Turns of a tenant's project.
-        own: How many of those need no shared slot, so that no other project can delay them.
-        shared: Slots for all other turns.
-        reserved: How many of those tenants leave free for the others.
+        per_project: How many may run for one tenant's project.
+        own: How many of a project's turns need no shared slot, so that no other project can delay them.
+        shared: The number of slots for all other turns.
+        reserved: How many of the shared slots tenants must leave free for the work of others.
         lanes: Seconds for which `restartable` work may run in each lane but the last.
     """
 
@@ -57,10 +61,10 @@ class Limits:
 
 OPERATIONS = Limits(per_project=4, own=1, shared=8)
 TRANSFERS = Limits(per_project=8, own=8)
-"""The ends of migrations. The other end sets their pace, so they share nothing."""
+"""The limits for sending and receiving migrations. They use no shared slots, because the other server sets the pace."""
 RESTORE_TESTS = Limits(per_project=1, own=1)
 SCHEDULED = Limits(per_project=4, shared=4)
-"""For the snapshots of instances, and for those of volumes."""
+"""The limits for scheduled snapshots, which apply separately to instances and to volumes."""
 REPLICATION = Limits(per_project=4, shared=4, lanes=(5, 60))
 
 
@@ -71,11 +75,11 @@ def backup_limits(concurrency: int) -> Limits:
 
 @dataclass(eq=False)
 class Turn:
-    """One piece of work in a queue.
+    """One piece of heavy work that is waiting or running in a `Queue`.
 
     Attributes:
-        pauses: The number of its tasks that are waiting for something that a tenant controls.
-        waits: The number of its tasks that are waiting for that, or for other work.
+        pauses: The number of the work's tasks that are waiting for something that a tenant controls.
+        waits: The number of the work's tasks that are waiting, either for a tenant or for other work.
     """
 
     project: str
@@ -87,7 +91,7 @@ class Turn:
 
 
 def may_start(limits: Limits, running: Collection[Turn], turn: Turn) -> bool:
-    """Return whether `turn` fits beside the `running` ones of its lane."""
+    """Return whether `limits` allow `turn` to start, given the turns that are `running` in its lane."""
     running = [other for other in running if other.lane == turn.lane]
     tenants = [other for other in running if other.is_tenant]
     active = Counter(other.project for other in tenants if not other.pauses)
@@ -101,7 +105,7 @@ def may_start(limits: Limits, running: Collection[Turn], turn: Turn) -> bool:
 
 
 class Queue:
-    """The turns for one kind of work on this member. A change of `limits` applies when work next arrives or ends."""
+    """Queues one kind of heavy work on this member. A change of `limits` applies when work next arrives or ends."""
 
     def __init__(self, limits: Limits) -> None:
         self.limits = limits
@@ -113,7 +117,9 @@ class Queue:
     async def turn(
         self, project: str, *, is_tenant: bool = True, on_wait: Callable[[], None] = lambda: None
     ) -> AsyncIterator[None]:
-        """Wait for a turn, and hold it during the block. Do not nest the turns of one queue.
+        """Wait until heavy work of `project` may run, and count the block as that work.
+
+        Do not nest the turns of one queue.
 
         Args:
             on_wait: Called first if the turn is not granted at once.
@@ -136,7 +142,7 @@ class Queue:
             self.leave(turn)
 
     def join(self, project: str, *, is_tenant: bool = True) -> Turn:
-        """Add a turn, which is granted at once if it fits. The caller must `leave` in any case."""
+        """Queue a turn, which is granted at once if the limits allow. The caller must always call `leave`."""
         turn = Turn(project, is_tenant)
         self._enqueue(turn)
         return turn
@@ -192,7 +198,10 @@ _held: ContextVar[tuple[Queue, Turn]] = ContextVar("turn")
 
 
 async def restartable(work: Callable[[], Awaitable[T]], on_wait: Callable[[], None] = lambda: None) -> T:
-    """Run work in the current turn, as a `cancellation.step`, without letting it hold up shorter work.
+    """Run work of unknown duration in the current turn, without letting it hold up shorter work.
+
+    If the work takes too long for its lane and the next lane is full, the work is stopped and begun again later. The
+    work runs as a `cancellation.step`.
 
     Args:
         work: It may be stopped in its `interruptible` blocks, and is then called again.
@@ -238,7 +247,7 @@ async def _change_lanes(queue: Queue, turn: Turn, step: Cancellation) -> None:
 
 @contextmanager
 def waiting_for_others() -> Iterator[None]:
-    """Keep the block's time from counting towards the lane of the current task's turn, if it has one."""
+    """Exclude the block from the running time after which the current task's heavy work must change lanes."""
     held = _held.get(None)
     turn = held[1] if held else Turn("", is_tenant=False)
     turn.waits += 1
@@ -258,9 +267,10 @@ class Turns:
         self.restore_tests = Queue(RESTORE_TESTS)
 
     def begin_transfer(self, project: str) -> Turn:
-        """Return a turn of `transfers`, or raise OverBudget.
+        """Admit one side of a migration at once and return its turn, or raise OverBudget.
 
-        A transfer cannot wait: its other end would time out, or hold the turn that the opposite transfer needs.
+        A transfer cannot wait in the queue. The other server would time out, or would hold the turn that a transfer in
+        the opposite direction needs.
         """
         turn = self.transfers.join(project)
         if not turn.granted.is_set():
@@ -278,11 +288,14 @@ def is_client_restricted() -> bool:
 
 
 def is_tenant(view: View, project: str) -> bool:
-    """Return whether work that may also run on a schedule is a tenant's: its project or its client is restricted."""
+    """Return whether work in `project` counts as a tenant's, because the project or the current client is restricted.
+
+    Use this for work that may also run on a schedule.
+    """
     record = find_project(view, project)
     return is_client_restricted() or (record is not None and record.has("restricted"))
 
 
 def waiting_for_guest() -> AbstractContextManager[None]:
-    """Return a context in which the current task's turn, if it is a tenant's, holds no shared slot."""
+    """Return a context in which a tenant's heavy work frees its shared slot, because it is waiting for a guest."""
     return locks.while_waiting.get()()

@@ -19,12 +19,12 @@ _SECRET_PARAMETER = re.compile(r"secret=[\w%-]+")
 
 
 def without_secrets(error: str) -> str:
-    """Return the error of another client's work without the secrets of the URLs that it quotes."""
+    """Remove the secrets from the URLs in an error message, so that another client may see the message."""
     return _SECRET_PARAMETER.sub("secret=(hidden)", error)
 
 
 def shows_output(grants: Grants, project: str) -> bool:
-    """Return whether a client may see the output of another client's commands: it could have run them itself."""
+    """Return whether a client may see the output of another client's commands, because it could run them itself."""
     return grants.allows(Entitlement.EXEC, project)
 
 
@@ -40,7 +40,11 @@ def shows_operation(operation: dict[str, Any], project: str, author: str, caller
 
 
 def shows_past_operation(operation: dict[str, Any], project: str, author: str, caller: Caller) -> bool:
-    """Like `shows_operation`, but access to its instance does not count: the name may since have passed to another."""
+    """Return whether `caller` may see a past operation from the journal.
+
+    Unlike in `shows_operation`, access to the operation's instance does not count, because another instance may have
+    that name by now.
+    """
     return shows_operation(operation | {"resources": None}, project, author, caller, None)
 
 

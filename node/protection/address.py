@@ -44,7 +44,7 @@ def _host_proxies(instance: Expanded) -> Iterator[Mapping[str, str]]:
 
 
 def published_ports(instance: Expanded) -> Iterator[Port]:
-    """Yield a forward's entry for each proxy device that publishes ports of an instance on all addresses of its host.
+    """Yield a network forward's port entry for each proxy device that publishes an instance's ports on all addresses.
 
     A proxy that does more than pass connections on to the instance is left out, because a forward cannot do the same.
     """
@@ -66,11 +66,11 @@ def _split(address: str) -> tuple[str, str, str]:
 
 
 def wanted(address: str, instances: Sequence[Expanded], ports: Sequence[Port], stack: str = "") -> Forward:
-    """Return the forward that gives instances a fixed address.
+    """Return the record of the network forward that would give `instances` a fixed address.
 
     Args:
-        instances: One instance, or those of `stack`.
-        ports: The ports of the first instance to forward besides those that are published.
+        instances: One instance, or the instances of `stack`.
+        ports: Ports of the first instance to forward in addition to the published ports.
     """
     first = instances[0]
     entries = [replace(port, target_address="", target_instance=first.name) for port in ports]
@@ -101,7 +101,7 @@ def _overlays(view: View, record: Forward, instances: Sequence[Expanded]) -> lis
 
 
 def lacks(view: View, record: Forward, instances: Sequence[Expanded]) -> list[Lack]:
-    """Return why instances cannot get the forward that `wanted` has returned for them."""
+    """Return the missing prerequisites that keep `instances` from getting the network forward `record`."""
     if _is_bound(view, record.listen_address, instances):
         return []
     if not record.targets:
@@ -155,9 +155,10 @@ def _attach_commands(view: View, instance: Expanded) -> Iterator[str]:
 
 
 def assign(tx: Tx, record: Forward, instances: Sequence[Expanded]) -> None:
-    """Create a forward of `wanted` that has no `lacks`, or add its new ports to the forward that the instances have.
+    """Create the network forward `record`, or add its new ports to the forward that the instances already have.
 
-    A forward that has led to deleted instances of the same names is bound to the present instances.
+    `record` must come from `wanted`, and `lacks` must have found nothing missing. A forward that led to deleted
+    instances of the same names is bound to the present instances.
 
     Raises:
         AlreadyExists: The address leads elsewhere.
@@ -188,7 +189,11 @@ def assign(tx: Tx, record: Forward, instances: Sequence[Expanded]) -> None:
 
 
 def release(tx: Tx, instances: Sequence[Expanded]) -> list[str]:
-    """Remove the targets that are bound to instances, and the forwards that have no others. Return their addresses."""
+    """Remove `instances` as targets of network forwards, and delete the forwards that have no other targets.
+
+    Returns:
+        The fixed addresses that led to the instances.
+    """
     ids = {instance.id for instance in instances}
     found = {record.key: (network, record) for id in sorted(ids) for network, record in bound_forwards(tx, id)}
     for network, record in found.values():

@@ -22,12 +22,12 @@ DAILY = "@daily"
 
 
 class ProtectionPut(msgspec.Struct):
-    """Request to protect an instance together with its group.
+    """Request to protect an instance together with the instances that fail over with it.
 
     Attributes:
         skip_backups: Leave the backup schedule as it is, and make no first backup.
-        address: An unused external address that is to lead to the instance's published ports, or to all of its ports
-            if it publishes none. With "", the present addresses stay as they are.
+        address: An unused address to make the instance's fixed address. It leads to the instance's published ports, or
+            to all of its ports if it publishes none. With "", the present addresses stay as they are.
         ports: Further ports of the instance for `address`. Their targets are ignored.
         for_stack: `address` leads to the published ports of all instances of the instance's stack.
     """
@@ -135,7 +135,10 @@ def protect(tx: Tx, instance: Expanded, group: Sequence[Expanded], request: Prot
 
 
 def unprotect(tx: Tx, group: Sequence[Expanded], *, deletes_addresses: bool) -> list[str]:
-    """Switch off failover for a group. Its backups and their schedule stay. Return the addresses that it has lost."""
+    """Switch off failover for a group of instances, and return the fixed addresses that the group has lost.
+
+    The group's backups and their schedule are kept.
+    """
     for instance in group:
         if failover_policy.is_requested(tx.peek, instance.record):
             _set_keys(tx, instance.id, {FAILOVER: ""})

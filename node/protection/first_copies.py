@@ -28,7 +28,9 @@ _READY = ("Protected", "Down", "Restarting", "Unhealthy")
 
 
 class FirstCopies:
-    """The slow part of protecting the group of one of this member's instances. Methods raise NodeError or DriverError.
+    """Makes the first replica and the first backup of a newly protected group of this member's instances.
+
+    Methods raise NodeError or DriverError.
 
     Attributes:
         summary: Lines that tell the user what has been set up.
@@ -118,7 +120,7 @@ class FirstCopies:
         return [coverage async for coverage in offsite.coverages.of_local_instances(self._node.store.view(), ids)]
 
     def describe_addresses(self, *, shows_unbound: bool) -> None:
-        """Add the fixed addresses to the summary and, with `shows_unbound`, the addresses that would not follow."""
+        """Add the fixed addresses to the summary. With `shows_unbound`, also name addresses that do not fail over."""
         view = self._node.store.view()
         group = self._group
         self.summary += [

@@ -1,6 +1,7 @@
 """Find what a cluster, a project or a group of instances lacks for protection, and the commands that supply it.
 
-These checks list everything at once, for a user who protects a first instance. `failover_policy` has the last word.
+These checks list everything at once, to help a user who protects a first instance. The checks that finally decide
+whether failover is allowed are in `failover_policy`.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -65,7 +66,7 @@ def of_cluster(view: View) -> list[Lack]:
 
 
 def of_pools(view: View, project: str, names: Iterable[str]) -> list[Lack]:
-    """Return a lack for each of the named pools whose data cannot fail over, among those that a project may use."""
+    """Return a `Lack` for each named pool that `project` may use, but whose data cannot fail over."""
     pools = _pools(view, project)
     fit = _first_fit(pools)
     advice = f'Use the pool "{fit}" instead.' if fit else "That needs a pool on btrfs, ZFS or Ceph."
@@ -88,7 +89,7 @@ def _first_fit(pools: dict[str, bool]) -> str:
 
 
 def of_instances(view: View, group: Sequence[Expanded]) -> list[Lack]:
-    """Return what ties the instances of a group to their host."""
+    """Return a `Lack` for everything that ties the instances of a group to their host, and so prevents failover."""
     project = group[0].project
     pools = _pools(view, project)
     fit = _first_fit(pools)

@@ -30,7 +30,7 @@ CREATE_TIMEOUT = 10.0
 CHANGE_TIMEOUT = 5.0
 """Seconds for which a request waits for the reachable members."""
 LOCAL_TIMEOUT = 120.0
-"""Seconds for which a request waits for its own member, whose result it must know."""
+"""Seconds for which a request waits for the member that serves it. The request must know that member's result."""
 _FINALIZE_INTERVAL = 15.0
 _POLL_INTERVAL = 0.25
 
@@ -316,8 +316,8 @@ class ResourceReconciler(ABC, Generic[D]):
     async def finalize_abandoned(self, raft: RaftNode) -> None:
         """On the leader, complete or roll back network or pool changes whose requesting member went offline.
 
-        Runs until cancelled. A change that is found twice with nothing left to wait for has no live request. A timer is
-        used because nothing signals that a member will not return.
+        Runs until cancelled. A change counts as abandoned if two checks find it unfinished although it has nothing left
+        to wait for. A timer is used because nothing signals that a member will not return.
         """
         since: dict[tuple[str, int], float] = {}
         before: set[tuple[str, int]] = set()
@@ -367,7 +367,8 @@ class ResourceReconciler(ABC, Generic[D]):
     def member_keys(self, view: View) -> Iterator[tuple[str, str]]:
         """Yield (network or pool name, key) for each member-specific key that a joining member may set.
 
-        These are the member-specific keys that this member has, except for `volatile.*`. A witness uses another's.
+        These are the member-specific keys that this member has, except for `volatile.*`. A witness yields the keys of
+        another member.
         """
         hosts = db.active_member_ids(view)
         example = hosts[0] if hosts and self._node.member not in hosts else self._node.member

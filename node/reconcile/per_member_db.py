@@ -23,7 +23,7 @@ def active_member_ids(view: View) -> list[int]:
 
 
 def applies_to(record: D, view: View, member: int) -> bool:
-    """Return whether a member must have a network or pool. A witness keeps only those that it had before."""
+    """Return whether a member must have a network or pool. A witness keeps only what it had before it became one."""
     return str(member) in record.parts or not is_witness(view, member)
 
 

@@ -22,7 +22,10 @@ from lxdnode.node.state import Node
 from lxdnode.raft.fsm.state import State
 
 CLOCK_ERROR = 86400.0
-"""A cursor this many seconds in the future was written by a wrong clock, and would suspend the schedule until then."""
+"""Seconds by which a schedule's cursor must lie in the future to count as written by a wrong clock.
+
+Such a cursor would otherwise suspend the schedule until that time.
+"""
 _MIN_SCAN_INTERVAL = 0.5
 _MAX_SLEEP = 60.0
 """Maximum seconds to sleep before reading the wall clock again, since it can be set and the host can be suspended."""
@@ -33,12 +36,12 @@ date, read it back and replace it."""
 
 
 class Job(NamedTuple):
-    """Work on one object.
+    """Scheduled work on one object, such as a snapshot or an expiry.
 
     Attributes:
         run: Takes the object's ID, and does nothing if the job is no longer due.
-        action: What it does to the object, as in `JobKind`.
-        due: Unix time, or infinity.
+        action: What the job does to the object, as in `JobKind`.
+        due: The Unix time at which the job is due, or infinity.
     """
 
     run: Callable[[str], Awaitable[None]]
@@ -52,11 +55,11 @@ class Expiring(Protocol):
 
     @property
     def expires_at(self) -> float:
-        """Unix time, or 0 for never."""
+        """The Unix time at which the snapshot or backup expires, or 0 for never."""
 
     @property
     def phase(self) -> str:
-        """Only a `created` object expires."""
+        """The phase of the snapshot or backup. It expires only in the phase `created`."""
 
 
 def first_expiry(records: Iterable[Expiring]) -> float:
@@ -70,10 +73,11 @@ class JobScheduler:
 
     Args:
         name: Name of the background task.
-        tables: The tables from which `list_jobs` derives all present and future jobs. The first has their objects.
-        is_in_use: While this returns False, only a change in `tables` causes a scan.
-        jobs_of_instances: Lists the jobs of the instances with some IDs. With it, a change of instances causes no scan,
-            but only brings the next one forward to the time of their first job.
+        tables: The tables from which `list_jobs` derives all present and future jobs. The first table has the objects
+            of the jobs.
+        is_in_use: While this returns False, only a change in `tables` causes a scan for jobs.
+        jobs_of_instances: Lists the jobs of the instances with the given IDs. If this is set, a change of instances
+            causes no scan. It only brings the next scan forward to the time of those instances' first job.
     """
 
     def __init__(
@@ -103,7 +107,7 @@ class JobScheduler:
         self._queue = turns.Queue(turns.SCHEDULED)
 
     def turn(self, project: str) -> AbstractAsyncContextManager[None]:
-        """Return the turn that a job holds while it works on a pool."""
+        """Return the context that limits concurrent heavy work. A job enters it while working on a pool."""
         return self._queue.turn(project, is_tenant=turns.is_tenant(self._node.store.view(), project))
 
     def task(self) -> Task:

@@ -34,7 +34,7 @@ from lxdnode.node.store.tables import Tx, View
 
 
 class DaemonStorage(Protocol):
-    """What applies the keys that name volumes for images and backups."""
+    """Interface of the service that applies the server keys which name volumes for images and backups."""
 
     def record(self, tx: Tx, changed: Collection[str], *, is_rollback: bool = False) -> None:
         """Validate and reserve the volumes, in the transaction that has changed the given keys."""

@@ -29,7 +29,7 @@ def read(view: View) -> AcmeSettings | None:
     """Return the ACME settings, or None if `acme.domain` is not set.
 
     Raises:
-        Invalid: They are malformed or incomplete, which committed ones never are.
+        Invalid: The settings are malformed or incomplete. This cannot happen with committed settings.
     """
 
     def get(key: str) -> str:

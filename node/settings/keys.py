@@ -635,7 +635,7 @@ EXTRA_KEYS = frozenset(
         VM_STATEFUL,
     }
 )
-"""The keys that are stored in `records.CLUSTER_EXTRA`. This is part of the database format: add no new ones."""
+"""The keys that are stored in `records.CLUSTER_EXTRA`. This set is part of the database format, so add no keys."""
 METRICS_SCHEME = "metrics://"
 """Prefix of a listen address on which only the metrics and health checks are served."""
 _METRICS_PORT = 9100

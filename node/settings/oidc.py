@@ -23,7 +23,7 @@ LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 
 
 def is_secure_url(url: str) -> bool:
-    """Return whether a URL is one that nobody on the network can answer in the provider's place."""
+    """Return whether a URL is safe for an identity provider, because nobody on the network can impersonate it."""
     try:
         parts = urlsplit(url)
     except ValueError:

@@ -1,11 +1,14 @@
 """Persist the Raft index at which this member last changed the host.
 
-After a restart, this watermark keeps the daemon from acting on a database that is older than the host's state.
+This index is called the watermark. After a restart, it keeps the daemon from acting on a database that is older than
+the host's state.
 
-The index is saved before an intent is written or removed, before an instance, pool or network is reconciled, and after
-a status report. Deletions need not save it, because reconcilers delete nothing before a barrier. After a recovery a
-barrier proves nothing, so it is also saved when a volume or snapshot has been created. It is not advanced while the
-log's disk is full: that log could not catch up, and no instance could be stopped.
+The watermark is saved before an intent record is written or removed, before an instance, pool or network is reconciled,
+and after a status report. Deletions need not save it, because reconcilers delete nothing before a read barrier. After a
+disaster recovery a barrier proves nothing, so the watermark is also saved when a volume or snapshot has been created.
+
+The watermark is not advanced while the Raft log's disk is full. The log could not catch up with the watermark then, and
+no instance could be stopped.
 """
 
 import os

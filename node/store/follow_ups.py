@@ -1,7 +1,8 @@
-"""Run irreversible transactions only after the client's request that made them necessary has succeeded.
+"""Follow-ups: irreversible transactions that run only after the client's request that needs them has succeeded.
 
-A request can commit several transactions and then roll back, so none of them knows the outcome. The operation that a
-request starts inherits its follow-ups. The daemon's own work has none, and a crash loses them.
+A request can commit several transactions and then roll back, so none of those transactions knows the request's outcome.
+An operation inherits the follow-ups of the request that starts it. The daemon's own work has no follow-ups, and a crash
+loses the pending ones.
 """
 
 from collections.abc import Awaitable, Callable
@@ -21,12 +22,12 @@ def begin() -> None:
 
 
 def add(description: str, work: Callable[[], Awaitable[object]]) -> None:
-    """Add work to the current request, if there is one. It replaces work of the same description."""
+    """Have `work` run once the current request, if any, has succeeded. It replaces work of the same description."""
     _pending.get({})[description] = work
 
 
 async def run() -> None:
-    """Do the work of the current request, which has succeeded. An error is only logged."""
+    """Run the follow-up work of the current request, which has succeeded. An error is only logged."""
     pending = _pending.get({})
     while pending:
         description, work = pending.popitem()

@@ -147,7 +147,10 @@ class Store:
             raise Unavailable(self.exclusion_reason or _UNCONFIRMED)
 
     async def catch_up(self) -> None:
-        """Like `confirm`, but outlast an election or a busy disk. This is for work that is expensive to repeat."""
+        """Wait for a read barrier like `confirm`, but long enough to outlast an election or a busy disk.
+
+        Use this for work that is expensive to repeat.
+        """
         with trio.move_on_after(_CATCH_UP_TIMEOUT):
             await self.log.barrier(float("inf"))
             return

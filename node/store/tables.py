@@ -144,8 +144,11 @@ _NOUNS = {"container": "Instance", "network_acl": "Network ACL", "pool": "Storag
 """LXD's names for object types, where they differ from the kind."""
 _BATCH_SIZE = 200
 MAX_RECORD_EXPECTS = 1000
-"""A transaction that has read more records of one group requires the whole group to be unchanged instead. Listing
-them would exceed the size limit, for example for a profile with thousands of instances."""
+"""Maximum number of records of one group that a transaction lists as its preconditions.
+
+A transaction that has read more records requires the whole group to be unchanged instead. Listing them all would exceed
+the size limit, for example for a profile with thousands of instances.
+"""
 _INVALID_NAME = re.compile(r"^$|[\x00-\x1f\x7f]|(^|/)\.{0,2}/|(^|/)\.{1,2}$|[^/]{201}")
 """Matches names that cannot be used in a URL path or as a file name. One trailing slash is allowed, because image
 aliases use it.
@@ -170,9 +173,10 @@ class View:
         self._results: _Results | None = None
 
     def cached(self, key: Hashable, compute: Callable[[], T]) -> T:
-        """Return the result of `compute`, which views of the same data share under `key`. It must not be changed.
+        """Return the result of `compute`, cached under `key` for all views of the same data.
 
-        `compute` may depend on nothing but this view and the key. A transaction always calls it, to record its reads.
+        The caller must not modify the result. `compute` may depend on nothing but this view and the key. A transaction
+        always calls `compute`, so that its reads are recorded.
         """
         if self._results is None:
             latest = View._latest  # One attribute, because slow transactions run in threads.
@@ -416,7 +420,7 @@ class Tx(View):
         return compute()
 
     def fork(self) -> "Tx":
-        """Return a transaction with the same writes, in which to try further ones. It must not be committed."""
+        """Return a copy of this transaction in which to try further writes. The copy must not be committed."""
         fork = Tx(self.state, self._on_read)
         for key, value in self._writes.items():
             fork._set(*key, value)
