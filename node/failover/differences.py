@@ -37,7 +37,7 @@ class Differences:
         self._intake = intake
 
     async def receive(self, member: int, left: Divergence) -> dict[str, str]:
-        """On the new member, add a copy of each volume's final state on `member` to the data of the replica.
+        """Fetch each volume's final state from the old `member`, and store it beside this member's replica.
 
         Returns:
             The names of the new copies, by volume ID. A volume is missing if it could not be streamed, as from a
@@ -45,7 +45,7 @@ class Differences:
 
         Raises:
             Unavailable: The old member has gone offline, or its disk hangs.
-            TooLarge: A volume exceeds its maximum size. Fetching its files would take as much space.
+            TooLarge: A volume exceeds its maximum size. Fetching it file by file would not help.
         """
         peers = self._node.peers
         names = {}

@@ -25,7 +25,10 @@ logger = structlog.get_logger(__name__)
 _FIRST_RESERVATION = 2.0
 """Seconds for which a task that wants several locks first keeps later requests away from them."""
 while_waiting: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar("while_waiting", default=nullcontext)
-"""Returns the context in which the current task waits for a busy lock. See `operations/turns.py`."""
+"""Holds a function that makes a context manager, which a task enters while it waits for a busy lock.
+
+`operations/turns.py` uses this to free the task's slot in the meantime.
+"""
 
 
 class Effect(Enum):

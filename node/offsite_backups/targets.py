@@ -190,7 +190,7 @@ def remove(tx: Tx, name: str) -> str:
 
 
 def all_series(view: View) -> Iterator[Series]:
-    """Yield the series of all projects, including those of removed targets."""
+    """Yield every series (the backups of one object on one target), even if its target has been removed."""
     for group in sorted(view.state.groups(SERIES.name)):
         yield from (series for _key, series in view.all(SERIES, group))
 

@@ -57,7 +57,7 @@ def resolve(view: View, project: str, member: int, devices: Mapping[str, Mapping
 
 
 def by_name(view: View, project: str, member: int, pool: str, name: str) -> Disk:
-    """Resolve a volume that a client has named, as a disk of an instance in a project on a member would."""
+    """Return the disk that an instance in `project` on `member` would get by attaching a custom volume by name."""
     return _resolve(view, project, member, "", {"pool": pool, "source": f"custom/{name}"})
 
 

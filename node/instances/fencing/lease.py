@@ -1,7 +1,9 @@
 """Hold this member's failover lease while the member has protected instances or fixed addresses.
 
-The lease is a time-limited permission to run them. This module also keeps the fence informed, which kills the protected
-instances when the lease runs out. A handover is a request to fail over one instance, whatever the state of the lease.
+The lease is a time-limited permission to run them. This module tells the fence, a separate process, when the lease runs
+out, and the fence then kills the protected instances.
+
+The module also tracks handovers, which are requests to fail over one instance although the lease is still valid.
 """
 
 import math

@@ -61,7 +61,9 @@ def check_unused(view: View, address: str) -> None:
 
 
 def reserve(tx: Tx, network: str, address: str) -> None:
-    """Assign an unused address to an overlay. A member that still answers for the address remains its holder.
+    """Assign an address that no forward uses to an overlay.
+
+    If a member still answers for the address from an earlier use, that member remains its holder.
 
     Raises:
         Invalid: The address cannot move between members.
