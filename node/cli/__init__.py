@@ -77,11 +77,16 @@ class _Root(click.Group):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if not ctx.resilient_parsing:
             if args[:1] == ["help"]:
-                args = [*args[1:], "--help"] if args[1:2] != ["help"] else ["--help"]
+                topic = args[1 : args.index("--")] if "--" in args else args[1:]  # Or `exec` would run its command.
+                args = [*topic, "--help"] if topic[:1] != ["help"] else ["--help"]
             line = lxc.parse(args)
+            if lxc.is_alias(line):
+                lxc.run(args)
             mistakes.check(line)
             if words := lxc.words_for_lxc(line):
                 lxc.run(words)
+            if line.names and (option := args[0].partition("=")[0]) in lxc.SERVER_OPTIONS:
+                raise click.UsageError(f"Put {option} after the command")
         return super().parse_args(ctx, args)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:

@@ -167,6 +167,13 @@ def launch(
         raise click.UsageError(str(error)) from None
     if launcher.is_name_taken():  # The server would notice that only after the download.
         raise lxc.name_is_taken(name)
+    download = body["source"]["alias"]
+    if download != reference and launcher.has_alias(reference):  # A stranger may own that name in the registry.
+        raise click.UsageError(
+            f'"{reference}" is an alias from "lxd-node image list", but this command would download {download}. '
+            f"If you want the download, write {download}. To use the alias, leave out --publish, --volume, --env, "
+            "--protect, --pool and the arguments, and name a remote with --remote"
+        )
     if protects:
         if problems := protect.failover_problems(client, project, [pool]):
             raise ApiError("\n  ".join([f"Cannot protect {name}:", *problems]))
@@ -206,6 +213,12 @@ class _Launcher:
         """Return whether the project has an instance of this name that the caller may see."""
         with suppress(ApiError):
             return bool(self._name) and self._client.exists(self._url(self._path))
+        return False
+
+    def has_alias(self, alias: str) -> bool:
+        """Return whether the project has an image with this alias that the caller may see."""
+        with suppress(ApiError):
+            return self._client.exists(self._url(f"images/aliases/{quote(alias, safe='')}"))
         return False
 
     def profile_devices(self, profiles: tuple[str, ...]) -> Devices:

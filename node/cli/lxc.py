@@ -10,6 +10,7 @@ import shutil
 import signal
 import subprocess
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, NoReturn
 from urllib.parse import quote
 
@@ -19,6 +20,7 @@ from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.cli import remotes
 from lxdnode.node.cli.arguments import current_project
 from lxdnode.node.cli.client import CHOSEN_REMOTE, ApiError, Client, state_directory
+from lxdnode.node.cli.overview import SUMMARIES
 
 INSTANCE_COMMANDS = frozenset(
     "console copy delete exec export info pause publish rename restart restore snapshot start stop".split()
@@ -36,11 +38,16 @@ SUBCOMMANDS = {
 """The subcommands that only `lxc` has, in the command groups that both programs have."""
 
 SERVER_OPTIONS = ("--dir", "--remote", "--project")
-_WITH_VALUE = frozenset(SERVER_OPTIONS) | frozenset(
+_LAUNCH_OPTIONS = frozenset(
     "-c --config -p --profile -s --storage --pool -n --network --target -t --type -d --device --mode --target-project "
     "--publish -v --volume --env --address".split()
 )
-"""The options of `launch` and `move` that take a value, in either program."""
+_WITH_VALUE = {
+    "launch": _LAUNCH_OPTIONS,
+    "move": _LAUNCH_OPTIONS - {"-v"},
+    "exec": frozenset("--env --cwd --user --group --mode".split()),
+}
+"""The options that take a value in either program, for the commands whose arguments we look at."""
 _APPLICATION_OPTIONS = frozenset("--publish --volume -v --env --protect --address --pool".split())
 """The options of `launch` that `lxc` lacks."""
 _MOVE_OPTIONS = frozenset({*SERVER_OPTIONS, "--target", "--help", "-h"})
@@ -72,18 +79,29 @@ def parse(words: list[str]) -> CommandLine:
             names += rest
             break
         option, equals, value = word.partition("=")
-        if not word.startswith("-"):
+        with_value = _WITH_VALUE.get(names[0], ()) if names else ()
+        if word == "-" or not word.startswith("-"):
             names.append(word)
         elif word == "-e" and rest and "=" in rest[0] and not rest[0].startswith("-"):  # Otherwise it is --ephemeral.
             options["--env"] = rest.pop(0)
-        elif word in ("--dir", "--remote") and rest:
+        elif word in SERVER_OPTIONS and rest:
             options[word] = rest.pop(0)
-        # Some of these are flags of other commands, as in `exec -t`. They must not swallow a following --remote.
-        elif option in _WITH_VALUE and not equals and rest and not rest[0].startswith("-"):
+        # Some of these are flags in the other program, as `-v` is. They must not swallow a following --remote.
+        elif option in with_value and not equals and rest and not rest[0].startswith("-"):
             options[option] = rest.pop(0)
         else:
             options[option] = value
     return CommandLine(words, names, options)
+
+
+def end_of_name(words: list[str], count: int) -> int:
+    """Return how many words it takes to reach `count` names, or the number of words if there are fewer names."""
+    return next((end for end in range(len(words)) if len(parse(words[:end]).names) == count), len(words))
+
+
+def is_alias(line: CommandLine) -> bool:
+    """Return whether the command is one that the user has defined with `lxd-node alias add`."""
+    return bool(line.names) and line.names[0] not in SUMMARIES and line.names[0] in remotes.read_configuration().aliases
 
 
 def words_for_lxc(line: CommandLine) -> list[str] | None:
@@ -98,8 +116,8 @@ def words_for_lxc(line: CommandLine) -> list[str] | None:
         case [group, command, *_] if command in SUBCOMMANDS.get(group, ()):
             return line.words
         case ["cluster", "restore", member]:  # Our command restores the database from a file.
-            is_file = os.path.lexists(member) or "/" in member or "--yes" in line.options
-            return None if is_file else line.words
+            is_file = "/" in member or Path(member).is_file() or "--yes" in line.options
+            return None if is_file and "--force" not in line.options else line.words
         case ["move", _name, *destination] if destination or line.options.keys() - _MOVE_OPTIONS:
             return line.words
         case ["launch", image, *_] if _launches_with_lxc(line, image):
@@ -249,7 +267,7 @@ def run(words: list[str]) -> NoReturn:
 def _with_remote(words: list[str], names: list[str], remote: str) -> list[str]:
     if not names or remotes.split_prefix(names[0])[0] is not None:
         return words
-    position = len(words) - 1 - words[::-1].index(names[0])
+    position = end_of_name(words, 3) - 1
     return [*words[:position], f"{remote}:{names[0]}", *words[position + 1 :]]
 
 

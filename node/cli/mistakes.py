@@ -9,8 +9,9 @@ from difflib import get_close_matches
 
 import click
 
-from lxdnode.drivers.suggestions import quote_word
-from lxdnode.node.cli.lxc import CommandLine
+from lxdnode.drivers.suggestions import quote_word, shell_command
+from lxdnode.node.cli import remotes
+from lxdnode.node.cli.lxc import CommandLine, end_of_name
 from lxdnode.node.cli.overview import SUMMARIES
 
 _COMMANDS = {
@@ -44,6 +45,16 @@ _COMMANDS = {
     "join": "lxd-node cluster join TOKEN",
     "up|stack": "lxd-node compose up",
     "down": "lxd-node compose down",
+    "volume create": "lxd-node storage volume create POOL NAME",
+    "volume rm": "lxd-node storage volume delete POOL NAME",
+    "volume inspect": "lxd-node storage volume show POOL NAME",
+    "network inspect": "lxd-node network show NETWORK",
+    "network connect": "lxd-node network attach NETWORK NAME",
+    "image inspect": "lxd-node image info IMAGE",
+    "image pull": "lxd-node pull IMAGE",
+    "system|df": "lxd-node usage",
+    "listsnapshot": "lxd-node info NAME",
+    "delsnapshot": "lxd-node delete NAME/SNAPSHOT",
     "events": "lxd-node monitor",
     "ha": "lxd-node protect NAME",
     "cluster create|cluster init": "lxd-node init",
@@ -79,7 +90,11 @@ _OPTIONS = {
 """The advice for the options that a command lacks, by command."""
 
 _TAKE_SIZES = ("launch", "config", "profile", "project", "storage", "copy", "move")
-_SHORT_SIZE = re.compile(r"(?:^|[ ,])(limits\.memory|limits\.disk|(?:volume\.)?size)[= ](\d+)([kmgtKMGT])(?= |$)")
+_SHORT_SIZE = re.compile(
+    r"(?:^|\0|\0root,)(limits\.memory|limits\.disk|(?:volume\.)?size)[=\0](\d+)([kmgtKMGT])(?=\0|$)"
+)
+"""Matches in words that are joined by NUL, so that the text within another key's value is left alone."""
+_PORTS = re.compile(r"(?:.*:)?\d+:\d+(?:/\w+)?")
 _SCP_LOCATION = re.compile(r"(?:sftp:)?(?P<login>[\w.-]+@[\w.-]+):(?P<path>[^@]*)")
 
 
@@ -89,9 +104,13 @@ def check(line: CommandLine) -> None:
         raise click.UsageError(advice)
 
 
+def _is_remote(name: str) -> bool:
+    return name in remotes.read_configuration().remotes
+
+
 def _advice(line: CommandLine) -> Iterator[str]:
     command = line.names[0]
-    for habit in (command, " ".join(line.names[:2])):
+    for habit in (" ".join(line.names[:2]), command):
         if habit in _INSTEAD:
             yield f'There is no command "{habit}". Run: {_INSTEAD[habit]}'
     if command == "build":
@@ -99,16 +118,34 @@ def _advice(line: CommandLine) -> Iterator[str]:
     if command not in SUMMARIES:
         similar = "".join(f' Did you mean "{name}"?' for name in get_close_matches(command, SUMMARIES, n=1))
         yield f"There is no command {command!r}.{similar} For all commands, run: lxd-node help"
+    before_arguments = line.words[: line.words.index("--")] if "--" in line.words else line.words
+    if command == "exec":
+        # An option that is meant for the instance's program would be dropped, or would choose another server.
+        for word in before_arguments[end_of_name(before_arguments, 3) :]:
+            if word.startswith("-") and word != "-":
+                yield (
+                    f"It is unclear whether {word} is meant for lxd-node or for the command. "
+                    "Write: lxd-node exec NAME [OPTIONS] -- COMMAND [ARGUMENTS]"
+                )
+    if command == "launch" and _PORTS.fullmatch(ports := line.options.get("-p", "")):
+        yield f"-p names a profile. To publish a port, write: --publish {quote_word(ports)}"
     for habits, advice in _OPTIONS.get(command, {}).items():
         for option in habits.split("|"):
             is_device = option == "-d" and "=" in line.options.get(option, "")  # As in `lxc launch -d root,size=5GiB`.
             if option in line.options and not is_device:
                 yield f'"lxd-node {command}" has no option {option}. {advice}'
-    before_arguments = line.words[: line.words.index("--")] if "--" in line.words else line.words
-    if command in _TAKE_SIZES and (size := _SHORT_SIZE.search(" ".join(before_arguments))):
+    if command in _TAKE_SIZES and (size := _SHORT_SIZE.search("\0".join(before_arguments))):
         key, number, unit = size.groups()
         yield f'The size "{number}{unit}" needs a complete unit. Write: {key}={number}{unit.upper()}iB'
     match line.names:
+        case ["shutdown", name] if line.words[1:2] == [name]:
+            yield f'"shutdown" stops the whole server. For an instance, run: {shell_command("lxd-node stop", name)}'
+        case ["status", name] if line.words[1:2] == [name] and ":" not in name and not _is_remote(name):
+            yield f'"status" is about the whole cluster. For an instance, run: {shell_command("lxd-node info", name)}'
+        case ["init", image, *_] if line.words[1:2] == [image]:
+            yield '"init" sets up a server. To create an instance, run: lxd-node launch IMAGE NAME --no-start'
+        case ["config", "set", _name, setting, *_] if setting.partition("=")[0] == "onboot":
+            yield "There is no key onboot. Write: boot.autostart=true"
         case ["backup", "target", "add", _name, location, *_] if scp := _SCP_LOCATION.fullmatch(location):
             path = scp["path"] if scp["path"].startswith("/") else f"/~/{scp['path'].removeprefix('~/')}"
             url = quote_word(f"sftp://{scp['login']}{path}")

@@ -19,11 +19,15 @@ _SUGGESTED_COMMAND = re.compile(r'(^|"|: )(lxc|lxd-node) (?!remote )[a-z]')
 
 @dataclass(frozen=True)
 class Configuration:
-    """The configuration of `lxc` in `directory`. `remotes` has each remote's fields and `certificate` file."""
+    """The configuration of `lxc` in `directory`. `remotes` has each remote's fields and `certificate` file.
+
+    `aliases` has the first word of each command alias.
+    """
 
     directory: Path
     default: str
     remotes: Mapping[str, Mapping[str, str]]
+    aliases: frozenset[str] = frozenset()
 
 
 def read_configuration() -> Configuration:
@@ -37,7 +41,7 @@ def read_configuration() -> Configuration:
     shared = _read(Path(os.environ.get("LXD_GLOBAL_CONF") or "/etc/lxd"))
     personal = _read(directory)
     default = os.environ.get("LXC_REMOTE") or personal.default
-    return Configuration(directory, default, {LOCAL: {}, **shared.remotes, **personal.remotes})
+    return Configuration(directory, default, {LOCAL: {}, **shared.remotes, **personal.remotes}, personal.aliases)
 
 
 def _read(directory: Path) -> Configuration:
@@ -50,13 +54,14 @@ def _read(directory: Path) -> Configuration:
             | {"certificate": f"{directory}/servercerts/{name}.crt"}
             for name, fields in (document.get("remotes") or {}).items()
         }
+        aliases = frozenset(alias.partition(" ")[0] for alias in document.get("aliases") or ())
     except (FileNotFoundError, NotADirectoryError):
         return Configuration(directory, LOCAL, {})
     except (OSError, yaml.YAMLError, AttributeError) as error:
         raise ApiError(
             f"Cannot read the current remote and project from {path}: {error}. Correct it, or use --dir and --project"
         ) from error
-    return Configuration(directory, str(document.get("default-remote") or LOCAL), remotes)
+    return Configuration(directory, str(document.get("default-remote") or LOCAL), remotes, aliases)
 
 
 def default_name(configuration: Configuration, lxd_dir: str) -> str:

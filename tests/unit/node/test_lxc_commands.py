@@ -16,6 +16,8 @@ REMOTES = """
 remotes:
   far: {addr: 'unix:///far/unix.socket'}
   distros: {addr: 'https://images.example', protocol: simplestreams, public: true}
+aliases:
+  ps: list -c n
 """
 DEFAULT = "/var/lib/lxd-node/unix.socket"
 
@@ -72,6 +74,10 @@ def outcome(line: str) -> str:
         "launch busybox web -d root,size=5GiB",
         "exec web -- mount -it tmpfs -o size=1G",
         "launch 0123456789ab web",
+        "-v list",
+        "ps",
+        "exec --user 1 --cwd /srv -t web cat -",
+        "config set web environment.OPTIONS=mode=1,size=1G",
     ],
 )
 def test_lxc_gets_the_command_line_unchanged(line: str) -> None:
@@ -110,6 +116,12 @@ def test_own_command_is_not_passed_on(line: str) -> None:
         ("exec web -t -- ls --dir /", {}, f"{DEFAULT} - exec web -t -- ls --dir /"),
         ("--remote=far delete web", {}, f"{DEFAULT} far delete web"),
         ("project switch blue --remote far", {}, f"{DEFAULT} - project switch far:blue"),
+        ("project delete -v blue --remote far", {}, f"{DEFAULT} - project delete -v far:blue"),
+        ("project delete b --project b --remote far", {}, f"{DEFAULT} - project delete far:b --project b"),
+        ("exec web git pull --remote far", {}, "It is unclear whether --remote"),
+        ("exec web rm --dir /here x", {}, "It is unclear whether --dir"),
+        ("exec web app --project blue", {}, "It is unclear whether --project"),
+        ("help exec web -- reboot", {}, f"{DEFAULT} - exec web --help"),
         ("launch busybox web --no-start", {}, f"{DEFAULT} - init busybox web"),
         ("help config set", {}, f"{DEFAULT} - config set --help"),
         ("remote switch local", {"LXD_DIR": "/here", "LXC_REMOTE": "far"}, "/here/unix.socket far remote switch"),
@@ -123,6 +135,40 @@ def test_choice_of_server(monkeypatch: pytest.MonkeyPatch, line: str, variables:
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     assert outcome(line).startswith(expected)
+
+
+@pytest.mark.parametrize(
+    ("line", "advice"),
+    [
+        ("exec web grep -v x", "-- COMMAND"),
+        ("launch nginx web -p 8080:80", "--publish 8080:80"),
+        ("launch busybox web -d root,size=5G", "size=5GiB"),
+        ("config set web limits.memory 1G", "limits.memory=1GiB"),
+        ("config set web onboot=1", "boot.autostart=true"),
+        ("volume create data", "storage volume create"),
+        ("shutdown web", "lxd-node stop web"),
+        ("status web", "lxd-node info web"),
+        ("init busybox web", "--no-start"),
+        ("--project blue status", "Put --project after the command"),
+    ],
+)
+def test_mistake_gets_advice(line: str, advice: str) -> None:
+    assert advice in outcome(line)
+
+
+@pytest.mark.parametrize("line", ["launch busybox web --publish 80:80", "launch busybox local:web"])
+def test_alias_is_not_downloaded_from_a_registry(monkeypatch: pytest.MonkeyPatch, line: str) -> None:
+    root = {"devices": {"root": {"type": "disk", "path": "/", "pool": "default"}}}
+    monkeypatch.setattr(Client, "request", lambda _client, _method, _path: root)
+    monkeypatch.setattr(Client, "exists", lambda _client, path: path.startswith("/1.0/images/aliases/busybox?"))
+    assert "write docker.io/library/busybox:latest" in outcome(line)
+
+
+@pytest.mark.parametrize("line", ["cluster restore folder", "cluster restore config.yml --force"])
+def test_member_is_not_taken_for_a_backup(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, line: str) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "folder").mkdir()
+    assert outcome(line) == f"{DEFAULT} - {line}"
 
 
 def test_lxc_that_ignores_the_chosen_remote_is_not_run(tmp_path: Path) -> None:
