@@ -225,12 +225,7 @@ class _Launcher:
         """Return the devices of the named profiles, or of the default one."""
         devices: Devices = {}
         for profile in profiles or ("default",):
-            try:
-                devices |= self._client.request("GET", self._url(f"profiles/{quote(profile, safe='')}"))["devices"]
-            except ApiError as error:
-                if error.code == 404 and ":" in profile:
-                    raise click.UsageError(f"-p names a profile. For a port, use --publish {profile}") from None
-                raise
+            devices |= self._client.request("GET", self._url(f"profiles/{quote(profile, safe='')}"))["devices"]
         return devices
 
     def create(self, body: Mapping[str, object], devices: Devices, mounts: list[Volume], target: str | None) -> None:

@@ -94,7 +94,7 @@ _SHORT_SIZE = re.compile(
     r"(?:^|\0|\0root,)(limits\.memory|limits\.disk|(?:volume\.)?size)[=\0](\d+)([kmgtKMGT])(?=\0|$)"
 )
 """Matches in words that are joined by NUL, so that the text within another key's value is left alone."""
-_PORTS = re.compile(r"(?:.*:)?\d+:\d+(?:/\w+)?")
+_PORTS = re.compile(r"(?:.*:)?[\d-]+:[\d-]+(?:/\w+)?")
 _SCP_LOCATION = re.compile(r"(?:sftp:)?(?P<login>[\w.-]+@[\w.-]+):(?P<path>[^@]*)")
 
 

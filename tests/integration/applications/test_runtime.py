@@ -150,7 +150,7 @@ def test_launch_reports_an_early_exit_with_restarts_or_success(server: Daemon, r
     command = ("launch", f"{registry.address}/job:1", "job")
     assert b"with status 4" in server.command(*command, "-c", "boot.autorestart=true", "exit 4", check=False).stderr
     assert b"not in a cluster" in server.command(*command, "--protect", check=False).stderr
-    assert b"use --publish 80:80" in server.command(*command, "-p", "80:80", check=False).stderr
+    assert b"write: --publish 80:80" in server.command(*command, "-p", "80:80", check=False).stderr
     assert b"status 0. Its last output:\n  done" in server.command(*command, "echo done").stdout
     assert server.command(*command, "true", check=False).returncode == 1
     assert server.get("/1.0/instances") == ["/1.0/instances/job"]
