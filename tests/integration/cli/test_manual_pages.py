@@ -94,6 +94,7 @@ def test_storage(cluster: Cluster, image: bytes, tmp_path: Path) -> None:
     before = {
         "lxc stop web": "lxc launch bb web",
         "lxc storage volume restore": "lxc stop --force files",
+        "default/archive": "lxc storage volume create default archive --target alpha",
         "lxc move db": "lxc init bb db --storage remote --target alpha",
     }
     replacements = {"distros:debian/12": "bb", "ceph ceph.osd.pool_name=lxd": "dir"}  # Only the lab has Ceph.
@@ -110,6 +111,12 @@ def test_backups_and_moves(cluster: Cluster, image: bytes, tmp_path: Path) -> No
             lxc storage volume create default data --target alpha
             lxc launch bb web --target alpha
             echo ID=busybox | lxc file push - web/etc/os-release
+        """,
+        "lxc config unset web-restored": "lxc config set web-restored volatile.inactive_aliases=db",
+        "lxc copy shop-db": """
+            lxc storage volume create default shop_rows --target alpha
+            lxc init bb shop-db -c stack.name=shop --target alpha
+            lxc config device add shop-db data-bd4741 disk pool=default source=shop_rows path=/data
         """,
         "incus move": """
             lxc stop --force web
