@@ -62,7 +62,7 @@ def test_offsite_backups(cluster: Cluster, image: bytes, tmp_path: Path) -> None
             lxc exec db -- sh -ec 'mkdir -p /srv/www; echo saved > /etc/fstab;
                 printf "#!/bin/sh\\n" > /bin/runuser; chmod +x /bin/runuser; dd of=/sparse bs=1M seek=8 count=0'
         """,
-        "lxc project set scratch": "lxc project create scratch; lxc storage volume create default cache --target alpha",
+        "lxd-node project set scratch": "lxc project create scratch; lxc storage volume create default cache --target alpha",
         "backup list db": "lxd-node backup list db --format json | jq -r '.[0].id' > id",
         "its volumes were deleted": "lxc delete --force db; lxc storage volume delete default data",
         "only db was deleted": "lxc delete db",
@@ -92,10 +92,10 @@ def test_storage(cluster: Cluster, image: bytes, tmp_path: Path) -> None:
     alpha = form(cluster, 3, image)
     add_remote(cluster)
     before = {
-        "lxc stop web": "lxc launch bb web",
-        "lxc storage volume restore": "lxc stop --force files",
+        "lxd-node stop web": "lxc launch bb web",
+        "lxd-node storage volume restore": "lxc stop --force files",
         "default/archive": "lxc storage volume create default archive --target alpha",
-        "lxc move db": "lxc init bb db --storage remote --target alpha",
+        "lxd-node move db": "lxc init bb db --storage remote --target alpha",
     }
     replacements = {"distros:debian/12": "bb", "ceph ceph.osd.pool_name=lxd": "dir"}  # Only the lab has Ceph.
     follow_page(alpha, tmp_path, "storage.md", before, replacements)
@@ -107,13 +107,13 @@ def test_backups_and_moves(cluster: Cluster, image: bytes, tmp_path: Path) -> No
     alpha = form(cluster, 2, image)
     add_remote(cluster)
     before = {
-        "lxc export web": """
+        "lxd-node export web": """
             lxc storage volume create default data --target alpha
             lxc launch bb web --target alpha
             echo ID=busybox | lxc file push - web/etc/os-release
         """,
-        "lxc config unset web-restored": "lxc config set web-restored volatile.inactive_aliases=db",
-        "lxc copy shop-db": """
+        "lxd-node config unset web-restored": "lxc config set web-restored volatile.inactive_aliases=db",
+        "lxd-node copy shop-db": """
             lxc storage volume create default shop_rows --target alpha
             lxc init bb shop-db -c stack.name=shop --target alpha
             lxc config device add shop-db data-bd4741 disk pool=default source=shop_rows path=/data

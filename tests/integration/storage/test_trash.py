@@ -300,8 +300,8 @@ def test_entries_give_way_to_the_limits_of_their_project(api: Daemon) -> None:
 
 def test_commands_of_the_manual(api: Daemon, tmp_path: Path) -> None:
     before = {
-        "lxc project set ci": "lxc project create ci",
-        "lxc delete web": """
+        "lxd-node project set ci": "lxc project create ci",
+        "lxd-node delete web": """
             lxc config set trash.retention 7d
             lxc launch $(lxc image list -f csv -c f | head -n 1) web
         """,
