@@ -117,6 +117,21 @@ def test_database_keeps_rows_keys_and_address(database: Application) -> None:
 
 
 @pytest.mark.slow
+def test_successful_update_is_undone_as_the_manual_says(web: Application) -> None:
+    web.launch({}, "/data")
+    before = web.identity()
+    web.publish()
+    snapshot = web.api.command("update", web.name, "--rollback-volumes").stdout.decode().split()[-1]
+    web.run("touch /data/new")
+    web.api.command("restore", web.name, snapshot)
+    assert (web.identity(), web.run("ls /data")) == (before, "new")
+    web.api.command("stop", web.name)
+    web.api.command("storage", "volume", "restore", "default", web.name, snapshot)
+    web.api.command("start", web.name)
+    assert (web.identity(), web.run("ls /data")) == (before, "")
+
+
+@pytest.mark.slow
 def test_failed_update_is_rolled_back_and_notified(database: Application, cluster: Cluster, tmp_path: Path) -> None:
     before = (database.add_row(), database.identity())
     database.publish(Cmd=["postgres", "--no-such-option"])
