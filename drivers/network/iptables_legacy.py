@@ -14,6 +14,7 @@ from pathlib import Path
 
 from lxdnode.drivers.network import firewall
 from lxdnode.drivers.network.overlay.layout import HOST_PREFIX
+from lxdnode.drivers.suggestions import quote_word
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _GET_INFO, _GET_ENTRIES = 64, 65
@@ -56,7 +57,7 @@ def _commands(network: str, config: firewall.Needs, version: int) -> Iterator[st
                 f"{tool} -I {hook.upper()} {_SIDES[side]} {pattern} -j ACCEPT" for side in sides if side in _SIDES
             )
             ports = dict.fromkeys(match.split()[-1] for match in needed if match.split()[0] not in _SIDES)  # Tunnels.
-            yield from (f"{tool} -I {hook.upper()} -p udp --dport {port} -j ACCEPT" for port in ports)
+            yield from (f"{tool} -I {hook.upper()} -p udp --dport {quote_word(str(port))} -j ACCEPT" for port in ports)
 
 
 def _read(version: int) -> tuple[bytes, dict[str, int]]:

@@ -11,6 +11,7 @@ from lxdnode.drivers.command import run
 from lxdnode.drivers.config import format_size, parse_size
 from lxdnode.drivers.errors import DriverError, InvalidSetting
 from lxdnode.drivers.storage import fsutil
+from lxdnode.drivers.suggestions import quote_word
 
 logger = structlog.get_logger(__name__)
 GIB = 1 << 30
@@ -121,7 +122,8 @@ async def require_blank(device: Path) -> None:
     """Raise `DriverError` if a block device has a file system, another signature or a partition table."""
     if await probe(device, "TYPE") or await probe(device, "PTTYPE"):
         raise DriverError(
-            f'{device} already contains data. If it can be erased, run "wipefs --all {device}" and try again'
+            f"{device} already contains data. "
+            f'If it can be erased, run "wipefs --all {quote_word(str(device))}" and try again'
         )
 
 

@@ -21,6 +21,7 @@ from lxdnode.drivers.linux import mountinfo
 from lxdnode.drivers.rollback import Rollback
 from lxdnode.drivers.storage import block_volume_files
 from lxdnode.drivers.storage.usage import Category, Gauge, Space, Usage, of_file_system, space_of_file_system
+from lxdnode.drivers.suggestions import quote_word
 
 POOLS = "storage-pools"
 """Subdirectory of the state directory in which pools are mounted by name."""
@@ -408,7 +409,7 @@ class Driver(ABC):
         return (
             f'Storage pool "{self.pool}" has become read-only, probably because its disk is full or failing. '
             f'Fix the cause, then reboot the host, or run "lxd-node shutdown" and '
-            f'"umount --recursive {self.mount_point}" and start the daemon again'
+            f'"umount --recursive {quote_word(str(self.mount_point))}" and start the daemon again'
         )
 
     async def is_readable(self, volume: Volume) -> bool:

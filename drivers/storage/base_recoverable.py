@@ -19,6 +19,7 @@ from lxdnode.drivers.linux import mountinfo
 from lxdnode.drivers.linux.process import pids
 from lxdnode.drivers.storage.base import POOLS, Kind, Volume
 from lxdnode.drivers.storage.base_mounted import MountingDriver
+from lxdnode.drivers.suggestions import quote_word
 
 DescribeLxdSnapshot = Callable[[str, str, float], tuple[Volume, bytes]]
 """Returns the volume and the description for LXD's snapshot of a custom volume.
@@ -111,7 +112,7 @@ async def require_owner_inactive(driver: str, is_owner: Callable[[Path, str], bo
         if str(source) == driver and point.parent.name == POOLS and is_owner(point.parent.parent, point.name):
             raise DriverError(
                 f"Cannot recover the pool: it is in use by the storage pool mounted at {point} (process {pid}). "
-                f'Shut that server down, and run "umount --recursive {point}"'
+                f'Shut that server down, and run "umount --recursive {quote_word(str(point))}"'
             )
 
 

@@ -10,7 +10,7 @@ from click.shell_completion import CompletionItem
 
 from lxdnode.node.cli import command_setup, lxc, mistakes, overview
 from lxdnode.node.cli.client import ApiError
-from lxdnode.node.cli.output import escape_lines, show_error, with_whole_summaries
+from lxdnode.node.cli.output import echo, escape_lines, show_error, with_whole_summaries
 
 _EXIT_FAILED, _EXIT_BEHIND, _EXIT_INTERRUPTED = 1, 2, 130
 _PRECONDITION = 412
@@ -163,7 +163,7 @@ def main() -> None:
     try:
         sys.exit(lxd_node.main(prog_name="lxd-node", standalone_mode=False) or 0)
     except ApiError as error:
-        click.echo(escape_lines(f"Error: {error}"), err=True)  # It may quote a file or an image.
+        echo(escape_lines(f"Error: {error}"), err=True)  # It may quote a file or an image.
         sys.exit(_EXIT_BEHIND if error.code == _PRECONDITION else _EXIT_FAILED)
     except click.ClickException as error:
         show_error(error)
@@ -172,5 +172,5 @@ def main() -> None:
         # click turns SIGINT into Abort too.
         is_signal = isinstance(error, KeyboardInterrupt) or isinstance(error.__context__, KeyboardInterrupt)
         has_asked = not is_signal and not sys.stdin.isatty()
-        click.echo(_NO_TERMINAL if has_asked else "Interrupted", err=True)
+        echo(_NO_TERMINAL if has_asked else "Interrupted", err=True)
         sys.exit(_EXIT_INTERRUPTED)

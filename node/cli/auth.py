@@ -209,7 +209,7 @@ def create(directory: str | None, groups: tuple[str, ...], name: str, certificat
     body |= {"certificate": certificate.read()} if certificate else {"token": True}
     token = Client(state_directory(directory)).request("POST", f"{IDENTITIES}/tls", body)
     if not certificate:
-        click.echo(base64.b64encode(json.dumps(token).encode()))
+        echo(base64.b64encode(json.dumps(token).encode()).decode())
 
 
 @identity.command()

@@ -9,6 +9,7 @@ from urllib.parse import quote, urlencode
 import click
 
 from lxdnode.drivers.config import format_size
+from lxdnode.drivers.suggestions import quote_word
 from lxdnode.node.cli.arguments import parse_settings
 from lxdnode.node.cli.backup_targets import Login, login_options, read_key, run_operation
 from lxdnode.node.cli.client import ApiError, Client, state_directory
@@ -145,7 +146,7 @@ def _show_plan(client: Client, plan: Any, new_pools: dict[str, tuple[str, str]])
         elif pool["can_recreate"]:
             fate = "is created again in the state directory"
         else:
-            fate = f"needs --pool {name}=DRIVER[:SOURCE]"
+            fate = f"needs --pool {quote_word(name)}=DRIVER[:SOURCE]"
         echo(escape_unprintable(f"Pool {name} ({' on '.join([pool['driver'], *pool['sources'][:1]])}) {fate}"))
         driver = present.get(name) or (new_pools[name][0] if name in new_pools else pool["driver"])
         if driver == "dir" and pool["limited_projects"]:

@@ -321,6 +321,14 @@ class Client:
             advice += '. To manage a cluster from here, add it with "lxc remote add" and name it with --remote'
         return f"{self.socket}: {error}. {advice}"
 
+    def check_socket(self) -> None:
+        """Raise the usual ApiError if no daemon accepts connections on the Unix socket. No request is sent."""
+        with socket.socket(socket.AF_UNIX) as probe:
+            try:
+                probe.connect(str(self.socket))
+            except OSError as error:
+                raise ApiError(self._connection_problem(error)) from error
+
     def exists(self, path: str) -> bool:
         """Return whether an API resource exists, that is, whether a GET succeeds rather than returning 404."""
         try:

@@ -13,6 +13,7 @@ from click.shell_completion import BashComplete, CompletionItem, add_completion_
 from lxdnode.node.cli import remotes
 from lxdnode.node.cli.arguments import current_project
 from lxdnode.node.cli.client import CHOSEN_REMOTE, ApiError, Client, state_directory
+from lxdnode.node.cli.output import echo
 
 _TIMEOUT = 2.0
 _SAFE_NAME = re.compile(r"[\w.@/:+-]+")
@@ -81,7 +82,7 @@ def completion(context: click.Context, shell: str) -> None:
     """Print the completion script for a shell. Usage: eval "$(lxd-node completion bash)"."""
     kind = get_completion_class(shell)
     assert kind is not None
-    click.echo(kind(context.find_root().command, {}, "lxd-node", "_LXD_NODE_COMPLETE").source())
+    echo(kind(context.find_root().command, {}, "lxd-node", "_LXD_NODE_COMPLETE").source())
 
 
 def add_names(path: str, command: click.Command, prefixed: click.Argument | None, *, follows_default: bool) -> None:

@@ -44,7 +44,7 @@ def verify(directory: str | None, backup: Path | None) -> None:
 def dump(directory: str | None, backup: Path | None) -> None:
     """Print every record in the database, or in the file BACKUP, as one line of JSON."""
     for row in _records(_read(directory, backup)):
-        click.echo(json.dumps(row, default=repr))
+        echo(json.dumps(row, default=repr))
 
 
 @store.command()

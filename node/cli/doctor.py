@@ -13,7 +13,7 @@ from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.command_setup import has_daemon
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.doctor_vm import Trial
-from lxdnode.node.cli.output import escape_unprintable
+from lxdnode.node.cli.output import echo, escape_unprintable
 
 _EXIT_FINDINGS, _EXIT_HIGH_SEVERITY = 3, 4
 _COLORS = {"low": "cyan", "moderate": "yellow", "high": "red"}
@@ -44,7 +44,7 @@ def doctor(directory: str | None, target: str | None, style: str, boots_vm: bool
     else:
         report = _collect(state_directory(directory), target)
     if style == "json":
-        click.echo(json.dumps(report, indent=2))
+        echo(json.dumps(report, indent=2))
     else:
         _print(report)
     severities = {finding["severity"] for finding in report["findings"]}
@@ -71,15 +71,16 @@ def _collect(directory: Path, target: str | None) -> Any:
 
 
 def _print_step(step: str, result: str) -> None:
-    click.echo(f"{click.style('OK', fg='green', bold=True)} {step}: {escape_unprintable(result)}")
+    echo("OK", color="green", bold=True, nl=False)
+    echo(f" {step}: {escape_unprintable(result)}")
 
 
 def _print(report: dict[str, Any]) -> None:
     for finding in report["findings"]:
-        severity = click.style(finding["severity"].upper(), fg=_COLORS[finding["severity"]], bold=True)
-        click.echo(f"{severity} {finding['check']}: {escape_unprintable(finding['message'])}")
-        click.echo(f"  Fix: {escape_unprintable(finding['remedy'])}\n")
+        echo(finding["severity"].upper(), color=_COLORS[finding["severity"]], bold=True, nl=False)
+        echo(f" {finding['check']}: {escape_unprintable(finding['message'])}")
+        echo(f"  Fix: {escape_unprintable(finding['remedy'])}\n")
     for check, reason in sorted(report["skipped"].items()):
-        click.echo(f"Skipped {check}: {escape_unprintable(reason)}")
+        echo(f"Skipped {check}: {escape_unprintable(reason)}")
     count = len(report["findings"])
-    click.echo(f"{count or 'No'} finding{'s' * (count != 1)}. {len(report['passed'])} checks passed.")
+    echo(f"{count or 'No'} finding{'s' * (count != 1)}. {len(report['passed'])} checks passed.")

@@ -6,7 +6,7 @@ from urllib.parse import quote
 
 import click
 
-from lxdnode.drivers.suggestions import shell_command
+from lxdnode.drivers.suggestions import quote_word, shell_command
 from lxdnode.node.cli import stacks
 from lxdnode.node.cli.addresses import ADDRESSES
 from lxdnode.node.cli.arguments import project_option, report_change
@@ -135,7 +135,7 @@ def _choose_copy(status: dict[str, Any], given: str, *, may_ask: bool) -> str:
     if not usable:
         raise ApiError(f"None of them can be started. Solve one's problem, or start {status['location']} again")
     if not may_ask:
-        raise ApiError(f"Choose one with --copy, such as: --copy {usable[0]}")
+        raise ApiError(f"Choose one with --copy, such as: --copy {quote_word(usable[0])}")
     return str(click.prompt("Copy to start", type=click.Choice(usable)))
 
 

@@ -155,7 +155,7 @@ def init(
     options.check(is_recommended=recommended)
     client = Client(state_directory(directory))
     if dump:
-        click.echo(yaml.safe_dump(preseed.dump(client), sort_keys=False), nl=False)
+        echo(yaml.safe_dump(preseed.dump(client), sort_keys=False), nl=False)
         return
     with progress("waiting for the daemon"):
         client.wait_ready(30)

@@ -17,6 +17,7 @@ import yaml
 from lxdnode.node.cli import installed_lxd, pool_source, storage_drivers
 from lxdnode.node.cli.client import ApiError, Client
 from lxdnode.node.cli.join import choose_disk, confirm_certificate, decode_token, fetch_certificate
+from lxdnode.node.cli.output import echo
 from lxdnode.node.cli.preseed import Preseed
 from lxdnode.node.cli.storage_drivers import Driver
 from lxdnode.node.settings.keys import HEALING_THRESHOLD, RECOMMENDED_HEALING_THRESHOLD, TRASH_RETENTION, with_port
@@ -56,7 +57,7 @@ def ask(client: Client) -> Preseed:
         if is_terminal and "cluster" in preseed:
             config |= _ask_failover()
     if click.confirm("Would you like a YAML preseed to be printed?", default=False):
-        click.echo(yaml.safe_dump(preseed, sort_keys=False))
+        echo(yaml.safe_dump(preseed, sort_keys=False))
     return preseed
 
 

@@ -17,7 +17,7 @@ from lxdnode.node.cli.arguments import parse_settings, project_option, report_ch
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.oci_images import image_source, wait_with_progress
-from lxdnode.node.cli.output import escape_unprintable
+from lxdnode.node.cli.output import echo, escape_unprintable
 
 _PUBLISH = re.compile(
     r"(?:(?:\[(?P<ipv6>[^]]+)\]:|(?P<ipv4>[^:]*):)?(?P<host>[^:]*):)?(?P<port>[^:/]+)(?:/(?P<kind>.+))?"
@@ -269,7 +269,7 @@ class _Launcher:
         report += output and f". Its last output:{output}"
         if status:
             raise ApiError(report)
-        click.echo(report)  # A job that has succeeded keeps its results.
+        echo(report)  # A job that has succeeded keeps its results.
         return f"Created {self._name}"
 
     def _early_exit_status(self) -> int | None:
@@ -299,7 +299,7 @@ class _Launcher:
                 for id in self._trash_entries(kind, name) - earlier:  # It would count towards the project's limits.
                     self._client.request("DELETE", self._url(f"trash/{id}"))
             except ApiError as error:
-                click.echo(f"Warning: cannot delete the new {kind} {name}: {error}. Delete it with lxc", err=True)
+                echo(f"Warning: cannot delete the new {kind} {name}: {error}. Delete it with lxc", err=True)
 
     def _trash_entries(self, kind: str, name: str) -> set[str]:
         entries = self._client.request("GET", self._url("trash", recursion="1"))

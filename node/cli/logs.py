@@ -1,6 +1,5 @@
 """The `lxd-node logs` command, which prints and follows the output of an instance."""
 
-import sys
 import time
 from collections.abc import Iterator
 from urllib.parse import quote, urlencode
@@ -10,7 +9,7 @@ import click
 from lxdnode.node.cli.arguments import project_option
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import escape_lines, escape_unprintable, format_time
+from lxdnode.node.cli.output import echo, echo_log, escape_unprintable, format_time
 
 _RETRY_INTERVAL = 1.0
 
@@ -23,11 +22,11 @@ _RETRY_INTERVAL = 1.0
 def logs(directory: str | None, project: str, follow: bool, instance: str) -> None:
     """Print the output of the application in INSTANCE, or the console log of any other instance."""
     for text in read_output(Client(state_directory(directory)), project, instance, follow=follow):
-        click.echo(text, nl=False)
+        echo_log(text)
 
 
 def read_output(client: Client, project: str, instance: str, *, follow: bool, tail: int | None = None) -> Iterator[str]:
-    """Yield an instance's output in pieces that are safe to print. With `follow`, wait for more and never end.
+    """Yield an instance's output in pieces, for `echo_log`. With `follow`, wait for more and never end.
 
     If earlier output was written on another member, a note on standard error says so.
 
@@ -58,12 +57,10 @@ def _read_from(client: Client, project: str, instance: str, cursor: str, *, foll
             continue
         if is_first and (earlier := part["earlier"]):
             note = f"The output of {instance} before {format_time(earlier['until'])} is not shown"
-            click.echo(escape_unprintable(f"{note}, because it ran on {earlier['location']} until then."), err=True)
+            echo(escape_unprintable(f"{note}, because it ran on {earlier['location']} until then."), err=True)
         is_first = False
         if not part["output"] and not follow:
             return
         text = part["output"].replace("\r", "")
-        if sys.stdout.isatty():  # The instance must not control the administrator's terminal.
-            text = escape_lines(click.unstyle(text))
         cursor = part["cursor"]
         yield text, cursor

@@ -251,6 +251,8 @@ def run(words: list[str]) -> NoReturn:
         remote = remotes.chosen_name(_server_context(line))
         if remote not in configuration.remotes:
             remotes.find(configuration, remote)  # It raises the error for an unknown remote.
+        if remote == remotes.LOCAL and _needs_daemon(line):  # lxc's own error does not say what to do.
+            Client(state_directory(line.options.get("--dir"))).check_socket()
         if remote != configuration.default and line.names[:2] in (["project", "switch"], ["project", "delete"]):
             # These save the configuration, which would make $LXC_REMOTE the default for good.
             words = _with_remote(words, line.names[2:], remote)
@@ -262,6 +264,20 @@ def run(words: list[str]) -> NoReturn:
     for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and lxc would inherit that.
         signal.signal(number, signal.SIG_DFL)
     os.execve(program, ["lxc", *words], environment)
+
+
+def _needs_daemon(line: CommandLine) -> bool:
+    """Return whether `lxc` would connect to the default server, rather than print help or use another remote."""
+    if line.options.keys() & {"--help", "-h", "--version"} or is_alias(line):
+        return False
+    command, *arguments = line.names
+    if not arguments:
+        return command in ("list", "info", "monitor")
+    if command == "launch":  # The remote of the image is not the one that gets the instance.
+        arguments = arguments[1:]
+    elif command == "exec":
+        arguments = arguments[:1]
+    return all(remotes.split_prefix(argument)[0] in (None, "", remotes.LOCAL) for argument in arguments)
 
 
 def _with_remote(words: list[str], names: list[str], remote: str) -> list[str]:

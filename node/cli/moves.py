@@ -8,7 +8,7 @@ from lxdnode.node.cli import stacks
 from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import progress
+from lxdnode.node.cli.output import echo, progress
 
 
 @click.command()
@@ -33,4 +33,4 @@ def move(directory: str | None, project: str, target: str, name: str) -> None:
         result = client.request("POST", f"{url}?{urlencode({'project': project, 'target': target})}", body)
     report_change(f"Moved {', '.join(result['instances'])} to {result['location']}", project)
     if result["notice"]:
-        click.echo(f"{result['notice']}.")
+        echo(f"{result['notice']}.")

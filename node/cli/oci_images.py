@@ -11,9 +11,7 @@ from lxdnode.drivers.oci.reference import Reference
 from lxdnode.node.cli.arguments import project_option, report_change
 from lxdnode.node.cli.client import Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
-from lxdnode.node.cli.output import echo, escape_unprintable, format_option, show
-
-_CLEAR_LINE = "\r\x1b[K"
+from lxdnode.node.cli.output import echo, escape_unprintable, format_option, replace_line, show
 
 
 @click.command()
@@ -51,8 +49,7 @@ def wait_with_progress(client: Client, operation: str) -> Any:
     """Wait for the operation at a URL and return its metadata. A terminal shows the progress of its download."""
 
     def display(metadata: dict[str, Any]) -> None:
-        if sys.stderr.isatty():
-            click.echo(_CLEAR_LINE + metadata.get("download_progress", ""), err=True, nl=False)
+        replace_line(metadata.get("download_progress", ""))
 
     try:
         return client.wait(operation, display)

@@ -23,6 +23,7 @@ _GAP = "  "
 _MIN_WRAP_WIDTH = 24
 """The fewest terminal columns into which text is wrapped. A time fits."""
 _EXIT_DECLINED = 130
+_CLEAR_LINE = "\r\x1b[K"
 
 
 def _format_option(*styles: str) -> Callable[[Any], Any]:
@@ -201,12 +202,28 @@ def with_whole_summaries(command: click.Command) -> click.Command:
     return command
 
 
-def echo(text: str = "", *, err: bool = False, nl: bool = True) -> None:
+def echo(text: str = "", *, err: bool = False, nl: bool = True, color: str | None = None, bold: bool = False) -> None:
     """Print text like `click.echo`, but escape the control characters other than tabs and line breaks.
 
-    Use this for any text that has parts from a server or a tenant, which could otherwise control the terminal.
+    Commands print only through this module, so that text from a server or a tenant cannot control the terminal.
     """
-    click.echo("\t".join(map(_escape_within_lines, text.split("\t"))), err=err, nl=nl)
+    escaped = "\t".join(map(_escape_within_lines, text.split("\t")))
+    if color or bold:
+        escaped = click.style(escaped, fg=color, bold=bold)
+    click.echo(escaped, err=err, nl=nl)
+
+
+def echo_log(text: str) -> None:
+    """Print the output of an instance. Escape it only for a terminal, so that a file or a pipe gets the original."""
+    if sys.stdout.isatty():
+        text = escape_lines(click.unstyle(text))
+    click.echo(text, nl=False)
+
+
+def replace_line(text: str) -> None:
+    """Overwrite the current line of standard error with a progress report, if standard error is a terminal."""
+    if sys.stderr.isatty():
+        click.echo(_CLEAR_LINE + escape_unprintable(text), err=True, nl=False)
 
 
 def show_error(error: click.ClickException) -> None:

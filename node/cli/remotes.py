@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 import yaml
 
-from lxdnode.drivers.suggestions import shell_command
+from lxdnode.drivers.suggestions import quote_word, shell_command
 from lxdnode.node.cli.client import ApiError, Remote
 
 LOCAL = "local"
@@ -75,7 +75,7 @@ def default_name(configuration: Configuration, lxd_dir: str) -> str:
     if lxd_dir and name != LOCAL and find(configuration, name).socket != Path(lxd_dir, "unix.socket"):
         raise ApiError(
             f'LXD_DIR is {lxd_dir}, but the default remote of lxc is "{name}". '
-            f"Choose one with --remote {LOCAL} or --remote {name}, or unset LXD_DIR"
+            f"Choose one with --remote {LOCAL} or --remote {quote_word(name)}, or unset LXD_DIR"
         )
     return name
 

@@ -42,7 +42,7 @@ def status(directory: str | None, style: str) -> int:
             raise
         raise ApiError(f'{error}. Run "lxd-node doctor" here, or "lxd-node status" on another member') from error
     if style == "json":
-        click.echo(json.dumps(report, indent=2))
+        echo(json.dumps(report, indent=2))
     else:
         _print(report)
     impacts = {finding["impact"] for finding in report["findings"] if not finding["is_acknowledged"]}
@@ -61,7 +61,7 @@ def _print(report: dict[str, Any]) -> None:
     for heading, color, own in sections:
         listed = [finding for finding in own if finding["incident"] not in told]
         if listed:
-            click.secho(heading, fg=color, bold=True)
+            echo(heading, color=color, bold=True)
         for finding in listed:
             if (index := finding["incident"]) is None:
                 _print_finding(finding, "  ")
@@ -69,11 +69,11 @@ def _print(report: dict[str, Any]) -> None:
                 told.add(index)
                 _print_incident(report["incidents"][index], [item for item in findings if item["incident"] == index])
     if report["unchecked"]:
-        click.secho("NOT CHECKED", fg="yellow", bold=True)
+        echo("NOT CHECKED", color="yellow", bold=True)
         for reason in report["unchecked"].values():
             echo(f"  {escape_unprintable(reason)}\n")
     elif all(finding["impact"] == "notice" for finding in findings):
-        click.secho("Nothing is down, and the checks found no risk.\n", fg="green", bold=True)
+        echo("Nothing is down, and the checks found no risk.\n", color="green", bold=True)
     _print_services(report.get("services") or [])
     for name, protection in report["protection"].items():
         echo(f"{name + ':':<10}{protection['status']}. {protection['message']}")
@@ -84,7 +84,7 @@ def _print(report: dict[str, Any]) -> None:
 
 
 def _print_incident(incident: dict[str, Any], findings: list[dict[str, Any]]) -> None:
-    click.secho(f"  {_readable(incident['story'])}.", bold=True)
+    echo(f"  {_readable(incident['story'])}.", bold=True)
     for finding in findings:
         if finding["message"] == incident["story"]:
             echo(f"    Fix: {_readable(finding['remedy'])}")
@@ -108,7 +108,7 @@ def _print_services(services: list[dict[str, Any]]) -> None:
     """Print where outside clients reach the instances. A long list would hide the findings, so it is cut."""
     if not services:
         return
-    click.secho("SERVICES", bold=True)
+    echo("SERVICES", bold=True)
     rows = [service | endpoint_cells(service) for service in services[:_MAX_SERVICES]]
     for row in rows:
         if not row.get("member_responds", True):

@@ -264,7 +264,7 @@ class Copies:
             self.notes.append(
                 f"missing here, but not deleted from the copy: {self._listed(content, comparison.withheld)}. "
                 + ('"up --overwrite-copy PATH" deletes one of those paths, and ' if can_delete else "")
-                + f'"up --keep-copy {common}" ends this note'
+                + f'"up --keep-copy {quote_word(common)}" ends this note'
             )
         return replace(comparison, record=comparison.record | {path: record[path] for path in ignored & record.keys()})
 
@@ -274,16 +274,16 @@ class Copies:
         common = self._common(content, comparison.conflicts)
         return [
             f"Changed both here and by a service: {self._listed(content, comparison.conflicts)}. "
-            f'Run "up --keep-copy {common}" to keep what the service has written and ignore your edits there, '
-            'or "up --overwrite-copy PATH" for each path that is to be as it is here. In a directory, that also '
-            "deletes what the service has added. For a database, name its whole directory"
+            f'Run "up --keep-copy {quote_word(common)}" to keep what the service has written and ignore your edits. '
+            'Or run "up --overwrite-copy PATH" for each path where your local version should win. For a directory, '
+            "--overwrite-copy also deletes the files that the service has added. For a database, name its directory"
         ]
 
     def _label(self, content: Content, path: str) -> str:
         return paths.label(str(PurePosixPath(content.path, path)), self._directory)
 
     def _common(self, content: Content, names: list[str]) -> str:
-        return quote_word(self._label(content, os.path.commonpath(names) if all(names) else ""))
+        return self._label(content, os.path.commonpath(names) if all(names) else "")
 
     def _listed(self, content: Content, names: list[str]) -> str:
         """Return some paths for a message, without those that are in a listed directory."""

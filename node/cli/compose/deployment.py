@@ -303,9 +303,8 @@ def up(
     if not services:
         for name in plan.unused_volumes(stack, site):
             if user := plan.inactive_user(stack, site, name):
-                _note(
-                    f'the volume {name} is neither backed up nor moved until {user} has run again, as with "run {user}"'
-                )
+                command = shell_command("lxd-node compose run", user)
+                _note(f"the volume {name} is neither backed up nor moved until {user} has run again. Run: {command}")
                 continue
             pool = project.client.prefix + site.volumes[name]["pool"]
             command = shell_command("lxc storage volume delete", pool, name, project=owner.project)

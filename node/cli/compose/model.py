@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from lxdnode.drivers.config import is_true
+from lxdnode.drivers.suggestions import quote_word
 from lxdnode.node.cli.application_spec import Devices
 from lxdnode.node.cli.client import ApiError
 from lxdnode.node.cli.compose.edits import Comparison
@@ -87,7 +88,8 @@ class Resumption(NamedTuple):
     @property
     def options(self) -> str:
         """The options of `up` that give a stack this protection and this address."""
-        return " ".join(["--protect"] * self.is_protected + [f"--address {self.address}"] * bool(self.address))
+        address = f"--address {quote_word(self.address)}"
+        return " ".join(["--protect"] * self.is_protected + [address] * bool(self.address))
 
 
 @dataclass(frozen=True)

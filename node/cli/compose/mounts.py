@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import PurePosixPath
 
-from lxdnode.drivers.suggestions import shell_command
+from lxdnode.drivers.suggestions import quote_word, shell_command
 from lxdnode.node.cli import application_spec
 from lxdnode.node.cli.application_spec import Devices, Tmpfs
 from lxdnode.node.cli.compose import paths, settings
@@ -146,7 +146,7 @@ class Mounts:
                 self._findings.problems.append(
                     f'--no-bind: the volume "{volume}" has the copy of {path} from before --bind. For a new copy, run '
                     f'"{command}". '
-                    f"To use the old one, add --keep-copy {self._label(path)}"
+                    f"To use the old one, add --keep-copy {quote_word(self._label(path))}"
                 )
         for path, service in self._host_paths():
             if _is_in_any(path, self._options.no_bind) and service not in self._services:
@@ -359,7 +359,7 @@ class Mounts:
 
     def _host_disk(self, name: str, source: str, target: str, read_only: bool) -> dict[str, str]:
         is_bound = _is_in_any(source, self.bound)
-        copy_instead = f", or copy it with --no-bind {self._label(source)}" if is_bound else ""
+        copy_instead = f", or copy it with --no-bind {quote_word(self._label(source))}" if is_bound else ""
         if self._site.blocks("devices.disk"):
             raise ValueError(f"the project cannot mount {source} of the host. Use a named volume{copy_instead}")
         if self._options.is_remote:
@@ -372,7 +372,7 @@ class Mounts:
                 if ORIGINAL in volume["config"] and paths.is_below(source, volume["config"][ORIGINAL]):
                     raise ValueError(
                         f'the services have their data in the volume "{volume["name"]}", and {source} lacks it. '
-                        f'Write "./{volume["config"][SOURCE]}" to keep that volume, or pass --bind {source}'
+                        f'Write "./{volume["config"][SOURCE]}" to keep that volume, or pass --bind {quote_word(source)}'
                     )
         if not self._is_local(source):
             self._outside[name].add(f"{'reads' if read_only else 'can change'} {source}")

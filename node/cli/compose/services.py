@@ -18,7 +18,7 @@ from lxdnode.node.cli.compose.project import Project
 from lxdnode.node.cli.compose.target import Target, with_target
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.logs import read_output
-from lxdnode.node.cli.output import echo, endpoint_cells, escape_unprintable, format_option, show
+from lxdnode.node.cli.output import echo, echo_log, endpoint_cells, escape_unprintable, format_option, show
 
 
 def _observe(target: Target, services: Sequence[str]) -> tuple[Stack, ProjectObjects]:
@@ -207,7 +207,7 @@ def logs(target: Target, follow: bool, tail: int | None, services: tuple[str, ..
         output = read_output(project.client, project.owner.project, instance["name"], follow=follow, tail=tail)
         try:
             for line in _lines(output):
-                click.echo(f"{service} | {line}")
+                echo_log(f"{service} | {line}\n")
         except ApiError as error:
             failure = error
         except BrokenPipeError:

@@ -20,6 +20,7 @@ aliases:
   ps: list -c n
 """
 DEFAULT = "/var/lib/lxd-node/unix.socket"
+CHECK_SOCKET = Client.check_socket
 
 
 class Executed(BaseException):
@@ -47,6 +48,7 @@ def fake_lxc(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(os, "execve", execute)
     monkeypatch.setattr(signal, "signal", lambda *_arguments: None)
     monkeypatch.setattr(Client, "request", request)
+    monkeypatch.setattr(Client, "check_socket", lambda _client: None)
 
 
 def outcome(line: str) -> str:
@@ -174,6 +176,27 @@ def test_member_is_not_taken_for_a_backup(monkeypatch: pytest.MonkeyPatch, tmp_p
 def test_lxc_that_ignores_the_chosen_remote_is_not_run(tmp_path: Path) -> None:
     (tmp_path / "lxc").write_text("#!/bin/sh\necho local\n")
     assert outcome("delete web --remote far").endswith("Run: lxd-node remote switch far")
+
+
+@pytest.mark.parametrize(
+    ("line", "needs_daemon"),
+    [
+        ("list", True),
+        ("config set core.https_address :8443", True),
+        ("launch distros:debian/12 web", True),
+        ("exec web -- ping far:", True),
+        ("list --help", False),
+        ("config", False),
+        ("remote list", False),
+        ("image list distros:", False),
+        ("stop far:web", False),
+        ("list --remote far", False),
+    ],
+)
+def test_stopped_daemon_gets_the_usual_advice(monkeypatch: pytest.MonkeyPatch, line: str, needs_daemon: bool) -> None:
+    monkeypatch.setattr(Client, "check_socket", CHECK_SOCKET)
+    monkeypatch.setenv("LXD_DIR", "/missing")
+    assert ("Is the daemon running?" in outcome(line)) == needs_daemon
 
 
 def test_missing_lxc_names_its_package(tmp_path: Path) -> None:

@@ -30,6 +30,9 @@ UNQUOTED = re.compile(
     r"""(?:(?![.,:] | on )[^"()\n])*\0"""
 )
 """A command that has a variable, written as NUL, before its end."""
+UNQUOTED_OPTION = re.compile(r"(?<=[ \"])--[a-z][a-z-]+ \0")
+"""An option whose value is a variable, in a sentence that suggests only the option."""
+PRINTS = re.compile(r"print|click\.(echo|secho|echo_via_pager)|sys\.std(out|err)(\.buffer)?\.write(lines)?")
 EXEMPT = {ROOT / "node/cli" / name for name in ("lxc.py", "mistakes.py")}
 """These modules correct a command line, so their suggestions only repeat words that the user has just typed."""
 
@@ -67,15 +70,17 @@ def test_a_name_is_never_taken_for_an_option(name: str, expected: str) -> None:
 
 
 def _unquoted_lines(source: str) -> Iterator[int]:
-    """Yield the lines of the f-strings that put anything but a constant into a command."""
+    """Yield the lines of the f-strings that put anything but a constant or a quoted word into a command."""
     for node in ast.walk(ast.parse(source)):
-        if isinstance(node, ast.JoinedStr) and UNQUOTED.search("".join(map(_text_of, node.values))):
-            yield node.lineno
+        if isinstance(node, ast.JoinedStr):
+            text = "".join(map(_text_of, node.values))
+            if UNQUOTED.search(text) or UNQUOTED_OPTION.search(text):
+                yield node.lineno
 
 
 def _text_of(part: ast.expr) -> str:
     if isinstance(part, ast.FormattedValue):
-        return "CONSTANT" if re.fullmatch(r"(\w+\.)?[A-Z_]+", ast.unparse(part.value)) else "\0"
+        return "SAFE" if re.fullmatch(r"(\w+\.)?[A-Z_]+|quote_word\(.*\)", ast.unparse(part.value)) else "\0"
     assert isinstance(part, ast.Constant)
     return str(part.value)
 
@@ -87,6 +92,8 @@ def _text_of(part: ast.expr) -> str:
         ("""f'Run "lxc start web --project {project}"'""", True),
         ("""f'Run "lxc start web" on {member}'""", False),
         ("f'Run: lxc config set {KEY}=1'", False),
+        ("f'Keep the volume, or pass --bind {path}'", True),
+        ("f'Keep the volume, or pass --bind {quote_word(path)}'", False),
     ],
 )
 def test_the_scan_finds_variables_in_commands(source: str, is_found: bool) -> None:
@@ -99,6 +106,18 @@ def test_suggested_commands_come_from_shell_command() -> None:
     assert sources
     found = [f"{path}:{line}" for path, source in sources.items() for line in _unquoted_lines(source)]
     assert not found, "build these commands with drivers.suggestions.shell_command"
+
+
+def test_commands_print_only_through_the_output_module() -> None:
+    paths = set((ROOT / "node/cli").rglob("*.py")) - {ROOT / "node/cli/output.py"}
+    assert paths
+    found = [
+        f"{path}:{node.lineno}"
+        for path in sorted(paths)
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Name | ast.Attribute) and PRINTS.fullmatch(ast.unparse(node))
+    ]
+    assert not found, "print with node.cli.output.echo, which escapes control characters"
 
 
 def test_names_cannot_control_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
