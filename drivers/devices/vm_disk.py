@@ -46,7 +46,8 @@ def open_disk(context: DeviceContext, is_cdrom: bool) -> Disk:
         is_in_pool = context.path or source_path.split_pool_path(Path(context.entry["source"]), context.pools)
         if not stat.S_ISREG(mode) and (is_in_pool or not stat.S_ISBLK(mode)):
             raise InvalidSetting(
-                f'The source of disk "{context.name}" is no disk image or block device. To share a directory, set path'
+                f'The source of disk "{context.name}" is not a disk image or block device. To share a directory, set '
+                "path"
             )
         flags = os.O_CLOEXEC | (os.O_RDONLY if is_read_only else os.O_RDWR)
         is_direct = cache == "none" and not is_read_only and file_system_type(pinned) not in _CHECKSUMMED
@@ -78,7 +79,9 @@ def mount_share(context: DeviceContext) -> Path:
     target = context.state_path("disk", "mnt")
     with _pinned(context) as pinned:
         if not stat.S_ISDIR(os.fstat(pinned).st_mode):
-            raise InvalidSetting(f'The source of disk "{context.name}" is no directory. To attach a disk, unset path')
+            raise InvalidSetting(
+                f'The source of disk "{context.name}" is not a directory. To attach a disk, unset path'
+            )
         is_recursive = is_true(context.entry.get("recursive"))
         mounts.bind_on_host(Path(f"/proc/self/fd/{pinned}"), target, is_recursive, is_read_only, suid=False, dev=False)
     return target
@@ -92,8 +95,8 @@ def _pinned(context: DeviceContext) -> Iterator[int]:
             source = source_path.open_in_pool(context.path.parent, [context.path.name])
         elif context.beneath:  # Unlike a container, the guest would have the rights of the host's root user there.
             raise InvalidSetting(
-                f'Disk "{context.name}" is below restricted.devices.disk.paths, which only containers can use. '
-                "Use a custom volume"
+                f'A virtual machine cannot use disk "{context.name}", because restricted.devices.disk.paths allows '
+                "host paths only for containers. Use a custom volume"
             )
         else:
             source = opened.enter_context(source_path.HostRoot(context.pools)).open_path(context.entry["source"])

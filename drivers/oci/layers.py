@@ -64,7 +64,9 @@ def _write_layout(layers: Path, hashes: Sequence[str], layout: Path) -> None:
     try:
         descriptors = [describe("layer.v1.tar", layers / name) for name in hashes]
     except FileNotFoundError:
-        raise DriverError("a layer is truncated or damaged: its digest is not that in the configuration") from None
+        raise DriverError(
+            "a layer is truncated or damaged: its digest does not match the image's configuration"
+        ) from None
     config = add(
         "config",
         os="linux",

@@ -68,7 +68,7 @@ def decode(data: bytes, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(data, type=kind)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        raise DriverError(f"its manifest or configuration is invalid: {error}") from None
+        raise DriverError(f"the image's manifest or configuration is invalid: {error}") from None
 
 
 def best_platform(*platforms: Platform) -> Platform:
@@ -80,5 +80,5 @@ def best_platform(*platforms: Platform) -> Platform:
         sorted({f"{platform.os}/{platform.architecture}" for platform in platforms} - {"unknown/unknown"})
     )
     raise DriverError(
-        f"it is not available for this server's architecture, {host_architectures()[0]}: it has {offered}"
+        f"the image is not available for this server's architecture, {host_architectures()[0]}: it has {offered}"
     )

@@ -80,11 +80,13 @@ def _checked(path: str, target: str) -> str:
     if target == normalize(path):
         return target
     if not target.isprintable() or len(target.encode()) > _MAX_TARGET_BYTES:
-        raise InvalidSetting(f'A symlink leads from "{path}" to a path that is too long or unprintable. Use another')
+        raise InvalidSetting(
+            f'A symlink leads from "{path}" to a path that is too long or unprintable. Use another path'
+        )
     names = target.split("/")[1:]
     is_reserved = target == "/" or (names[0] in _RUNTIME_DIRECTORIES and names[:2] != ["dev", "shm"])
     if is_reserved:
         raise InvalidSetting(
-            f'A symlink leads from "{path}" to "{target}", where it may not put a disk. Use another path'
+            f'A symlink leads from "{path}" to "{target}", where no disk may be mounted. Use another path'
         )
     return target

@@ -135,7 +135,7 @@ def _new_stage(top: Path) -> Iterator[Path]:
     with open_directory(top / STAGE) as descriptor:
         status = os.fstat(descriptor)
         if status.st_uid or status.st_mode & 0o077:
-            raise DriverError(f"another instance has replaced {STAGE}")
+            raise DriverError(f"another instance has replaced the temporary directory {STAGE} in the volume")
         stage = _pinned(descriptor)
         for name in os.listxattr(stage):
             if name == "system.posix_acl_default":  # The files would inherit it, and its IDs would be shifted again.

@@ -35,7 +35,9 @@ def board(layout: Layout, *, has_kvm: bool, has_huge_pages: bool, uuid: str, gen
     memory = layout.memory
     if layout.is_migratable and not has_kvm:
         if has_huge_pages:
-            raise InvalidSetting("Without KVM, migration.stateful excludes limits.memory.hugepages. Unset one of them")
+            raise InvalidSetting(
+                "Without KVM, migration.stateful cannot be combined with limits.memory.hugepages. Unset one of them"
+            )
         memory -= _UNALIGN
     options = [
         ("-sandbox", _SECCOMP),

@@ -195,7 +195,9 @@ async def _unplug(machine: Machine, id: str, what: str) -> None:
 async def set_cpus(machine: Machine, count: int) -> None:
     """Plug in or unplug CPUs until the machine has `count`."""
     if count > machine.layout.max_cpus:
-        raise InvalidSetting(f"This VM can have {machine.layout.max_cpus} CPUs while it runs. Stop it to add more")
+        raise InvalidSetting(
+            f"This VM can have at most {machine.layout.max_cpus} CPUs while it runs. Stop it to add more"
+        )
     cores = {core["props"]["core-id"]: core for core in await machine.monitor.execute("query-hotpluggable-cpus")}
     layout = machine.layout
     layout.cpus = sum("qom-path" in core for core in cores.values())

@@ -194,7 +194,7 @@ class Launcher:
     async def _connect(self, info: bytes) -> Machine:
         process = self.group.open_process(msgspec.json.decode(info)["child-pid"]) if info else None
         if process is None:
-            raise DriverError("it has exited without a message")
+            raise DriverError("the process has exited without a message")
         machine = Machine(self.name, self.directory, self.group, process, self.layout)
         kind = await machine.monitor.execute("qom-get", {"path": "/machine", "property": "type"})
         self.layout.machine = kind.removesuffix("-machine")

@@ -119,10 +119,10 @@ class Updater:
         is_protected = is_true(instance.config.get("security.protection.delete"))
         for applies, reason in (
             (not is_application(instance.config), "it is not an application container"),
-            (not has_reference, "its image is not from a registry. Name the new image"),
+            (not has_reference, "its image is not from a registry. Specify the image to update to"),
             (instance.record.ephemeral, "it is ephemeral. Launch a new one instead"),
             (is_protected, "it is protected by security.protection.delete"),
-            (live is not None and live.is_frozen, 'it is frozen. Resume it with "lxc start" first'),
+            (live is not None and live.is_frozen, 'it is frozen. Resume it with "lxd-node start" first'),
         ):
             if applies:
                 raise Invalid(f'Cannot update "{instance.name}": {reason}')
@@ -298,7 +298,7 @@ class Updater:
                 raise NodeError(f"The new version is unhealthy: {health.message}")
             if live.running.alive:
                 return
-        raise NodeError('The new version has exited. "lxd-node logs" shows its output')
+        raise NodeError('The new version of the application has exited. To see its output, run "lxd-node logs"')
 
     async def _roll_back(self, id: str, intent: UpdateIntent, requestor: str) -> str:
         """Restore the snapshots if the files may have changed, start the old version, and describe the outcome."""
@@ -350,7 +350,7 @@ class Updater:
 
         def reject(tx: Tx) -> None:
             if expand(tx, id).record.member != self.node.member:
-                raise Superseded("another member has taken the container over")
+                raise Superseded("the container has failed over to another member")
             tx.put(UPDATES, id, replace(tx.get(UPDATES, id) or UpdateState(), rejected=intent.digest))
 
         request = f"roll back the image of {self.reports.name(id)}"
@@ -420,14 +420,18 @@ def _volumes_to_save(view: View, instance: Expanded, request: UpdateRequest) -> 
         return []
     project = get_project(view, instance.project)
     if restrictions.is_restricted(project) and effective_project(view, project.name, VOLUMES_FEATURE) != project.name:
-        raise Forbidden(f'Cannot roll back volumes in the restricted project "{project.name}": it has none of its own')
+        raise Forbidden(
+            f'Cannot roll back volumes in the restricted project "{project.name}", because it shares the volumes of '
+            "the default project. Update without a rollback of the volumes"
+        )
     volumes = set()
     for disk in disks.of_instance(view, instance):
         if disk.volume and not disk.is_readonly:
             if any(user.id != instance.id for user in disks.users(view, disk.volume)):
                 raise Invalid(
-                    f'Cannot update "{instance.name}" with a rollback of its volumes: that of disk "{disk.device}" is '
-                    "also attached to another instance. Detach it there, or update without that option"
+                    f'Cannot update "{instance.name}" with a rollback of its volumes: the volume of disk '
+                    f'"{disk.device}" is also attached to another instance. Detach the volume from that instance, or '
+                    "update without a rollback of the volumes"
                 )
             volumes.add(disk.volume)
     return sorted(volumes)

@@ -379,7 +379,9 @@ class Refreshes:
                     if is_lack_of_space(error):
                         raise
                     self._rejected_bases[id] = ids[source_base]
-                    raise _StreamsRejected(f"{error}. Refresh again, which then compares the files instead") from error
+                    raise _StreamsRejected(
+                        f"{error}. Repeat the refresh, which will then compare the files instead of sending snapshots"
+                    ) from error
             if layout_of(instance.type).has_disk:
                 await keep_disk_attribute(driver, root_volume(instance), volumes[""])
 

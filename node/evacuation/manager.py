@@ -211,7 +211,7 @@ class Evacuations:
             if action == "evacuate" and (failure := await self._wait_for_addresses()):
                 failures.append(f"\n - {failure}")
             if failures:
-                command = shell_command("lxc cluster " + action, name)
+                command = shell_command("lxd-node cluster " + action, name)
                 raise NodeError(
                     f'Failed to {action} some {subject} of member {name}. Fix the causes, and run "{command}" '
                     f"again:{''.join(failures)}"
@@ -263,7 +263,7 @@ class Evacuations:
                     await self._check_reachable(instance.member)
                     await anext(changes)
             return
-        raise NodeError("It is still being created, moved or deleted")
+        raise NodeError("The instance is still being created, moved or deleted")
 
     async def _evacuate_instance(self, job: Job, instance: Expanded) -> None:
         id = instance.id
@@ -318,13 +318,17 @@ class Evacuations:
         job.on_stopped(instance, decision.reason)
         if policy.requested_mode(instance, job.mode) == policy.AUTO:
             raise NodeError(
-                f"It is stopped until the member is restored. {decision.reason}. To accept the stop, set "
-                "cluster.evacuate=stop"
+                f"The instance was not moved, and is stopped until the member is restored. {decision.reason}. To "
+                "accept the stop, set cluster.evacuate=stop"
             )
         if decision.mode == policy.STATEFUL_STOP and instance.status.state != STOPPED and not status.stateful:
             if instance.type == VIRTUAL_MACHINE:
-                raise NodeError("It was shut down, because its state could not be saved. See the daemon's log")
-            raise NodeError("It was shut down, because CRIU is missing or cannot checkpoint it. See the daemon's log")
+                raise NodeError(
+                    "The instance was shut down, because its running state could not be saved. See the daemon's log"
+                )
+            raise NodeError(
+                "The instance was shut down, because CRIU is missing or cannot checkpoint it. See the daemon's log"
+            )
 
     async def _restore_instance(self, job: Job, instance: Expanded) -> None:
         member = self._node.member
@@ -386,7 +390,8 @@ class Evacuations:
             for id in ids:
                 self.finish_move(id)
             raise Unavailable(
-                f"{error}. The instance has moved, and starts when it fails over or its member is back"
+                f"{error}. The instance has moved, but is not running. It starts when its new member is back, or when "
+                "it fails over"
             ) from None
         except (NodeError, DriverError) as error:
             await self._node.store.confirm()
@@ -404,7 +409,7 @@ class Evacuations:
                     await self._relocate(job, ids, source, policy.MIGRATE, planned, former_name)
                 await self._start(job, ids)
             except (NodeError, DriverError) as second:
-                raise NodeError(f"{failure}. Returning it to {self._name(source)} failed too: {second}") from None
+                raise NodeError(f"{failure}. Moving back to {self._name(source)} failed too: {second}") from None
             raise NodeError(f"{failure}. It is running on {self._name(source)} again") from None
 
     async def _relocate(

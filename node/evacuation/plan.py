@@ -74,7 +74,7 @@ def decide(
     """
     requested = policy.requested_mode(instance, override)
     if instance.record.is_temporary:
-        return Decision(requested, reason="It is the copy of a restore test")
+        return Decision(requested, reason="It is a temporary copy for a restore test")
     if stacks.is_one_off(instance.record):
         return Decision(requested, reason="It is a one-off container")
     if requested in policy.STOP_MODES:

@@ -75,7 +75,9 @@ class EvacuationSteps:
         if record and stacks.is_one_off(record):  # It is not started again.
             await self._runner.end_one_offs(lambda one_off: one_off.qualified_name == record.qualified_name)
             if self._runner.live(id):
-                raise NodeError(f'The one-off container "{record.name}" does not exit. Run "lxc stop --force" on it')
+                raise NodeError(
+                    f'The one-off container "{record.name}" does not exit. Stop it with "lxd-node stop --force"'
+                )
             return
         async with locked(self._node, id, Action.STOP):
             if live := self._runner.live(id):
@@ -131,7 +133,7 @@ class EvacuationSteps:
             try:
                 await groups.start_in_order(stopped, partial(self.start, requestor=requestor))
             except (NodeError, DriverError) as second:
-                raise NodeError(f"{error}. It could not be started again either: {second}") from None
+                raise NodeError(f"{error}. The instance could not be started again either: {second}") from None
             raise
 
     async def _stop_group(self, member: int, requestor: str, running: Sequence[InstanceHandle]) -> None:
@@ -152,7 +154,12 @@ class EvacuationSteps:
             for instance_id in ids:
                 if reason := policy.backup_obstacle(self._node.store.view(), instance_id):
                     raise NodeError(
-                        reason if instance_id == id else f'"{self._get(instance_id).name}" must move with it. {reason}'
+                        reason
+                        if instance_id == id
+                        else (
+                            f'The instance can move only together with "{self._get(instance_id).name}", which cannot '
+                            f"move. {reason}"
+                        )
                     )
             for instance_id in ids:
                 if self._runner.live(instance_id) is None and policy.should_run(self._get(instance_id)):

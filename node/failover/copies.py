@@ -187,7 +187,9 @@ def unavailable(view: View, entry: DivergedGroup, members: Members) -> str:
     """Return why diverged data can be neither opened nor started at the moment, or ""."""
     if entry.member not in members.reachable():
         return f"{name_of(view, entry.member)} is offline"
-    return "" if entry.is_kept else f"{name_of(view, entry.member)} has yet to set it aside"
+    return (
+        "" if entry.is_kept else f"{name_of(view, entry.member)} is still saving the diverged data. Try again shortly"
+    )
 
 
 def period(since: datetime | None, until: datetime) -> str:
@@ -222,8 +224,8 @@ def check_none(view: View, action: str, *, member: int | None = None, pool: str 
     found = [data for data in listed(view) if data.member == member or any(v.pool == pool for v in data.volumes)]
     if found:
         raise Invalid(
-            f"Cannot {action}: it has the diverged data {', '.join(data.name for data in found)}. Open or discard that "
-            'first. See "lxd-node failover diverged list --all-projects"'
+            f"Cannot {action}: it has the diverged data {', '.join(data.name for data in found)}. Open or discard the "
+            'diverged data first. See "lxd-node failover diverged list --all-projects"'
         )
 
 
@@ -303,7 +305,10 @@ def choose(view: View, instance: Expanded, members: Members, name: str) -> tuple
     """
     candidates = _candidates(view, instance, members)
     if not candidates:
-        raise NodeError("a copy can be chosen only while its member is offline and no replica can take over")
+        raise NodeError(
+            "you can choose a copy only while the instance's member is offline, and the instance cannot fail over to "
+            "a replica"
+        )
     for member, choice, copy in (candidate for candidate in candidates if candidate[2].name == name):
         if problem := copy.problem or failover_policy.group_obstacle(view, instance):
             raise NodeError(f'"{name}" cannot be started: {problem}')
@@ -329,7 +334,7 @@ def advice(view: View, instance: Expanded) -> str:
 def pending(view: View, member: int, key: str) -> Divergence:
     """Return the record of volumes that a member has yet to set aside, or raise NodeError if it was removed."""
     if (record := view.get(DIVERGENCES, key, str(member))) is None:
-        raise NodeError("The record of the diverged data has been deleted")
+        raise NodeError("The diverged data was removed from the database in the meantime")
     return record
 
 
@@ -344,7 +349,9 @@ def retire_unchanged(tx: Tx, member: int, compared: Mapping[str, Divergence]) ->
     """
     for key, record in compared.items():
         if pending(tx, member, key) != record:
-            raise NodeError("The instance has failed over to an older copy")
+            raise NodeError(
+                "The instance has failed over to an older copy in the meantime, so its diverged data is kept"
+            )
         transfer = "replicated" if record.transfer == "partial" else record.transfer
         tx.put(DIVERGENCES, key, msgspec.structs.replace(record, is_retired=True, transfer=transfer), str(member))
         past = tx.get(FAILOVERS, record.container)
@@ -393,7 +400,7 @@ def claim(tx: Tx, project: str, name: str) -> DivergedGroup:
     chosen = {handover.copy for _id, handover in tx.all(HANDOVERS) if not handover.error}
     chosen |= {takeover.copy for _key, takeover in tx.all(TAKEOVERS)}
     if any(key in chosen for part in entry.parts for key in part.record.group or (part.key,)):
-        raise Invalid(f'Diverged data "{name}" is being started by a forced failover')
+        raise Invalid(f'Diverged data "{name}" is in use: a forced failover is starting an instance from it')
     return entry
 
 

@@ -60,7 +60,7 @@ class Differences:
                     logger.info("cannot fetch only the differences", volume=volume.name, error=error_message(error))
                     continue
                 if name is None:
-                    raise Unavailable("The old member has gone offline, or has stopped sending")
+                    raise Unavailable("The instance's previous member went offline, or stopped sending the newest data")
                 names[volume.id] = name
         return names
 
@@ -79,7 +79,10 @@ class Differences:
         with trio.move_on_after(IDLE_TIMEOUT) as idle:
             async with self._node.peers.exchange(member, "GET", url) as exchange:
                 if exchange.status != 200:
-                    raise NodeError(f"The old member returned HTTP status {exchange.status}")
+                    raise NodeError(
+                        "Cannot fetch the newest data: the instance's previous member returned HTTP status "
+                        f"{exchange.status}"
+                    )
                 async with (
                     aclosing(_extending(idle, exchange.chunks())) as chunks,
                     aclosing(self._intake.watch(arrival, chunks)) as watched,

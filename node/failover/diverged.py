@@ -91,7 +91,7 @@ class DivergedData:
         for volume in (volume for volume in left.volumes if not volume.kind.is_snapshot and volume.id not in done):
             receive = partial(self._receive, left.container, member, volume)
             if not await run_until(receive, partial(self._node.peers.wait_offline, member)):
-                raise Unavailable("The old member has gone offline")
+                raise Unavailable("Cannot fetch the newest data: the instance's previous member has gone offline")
 
     async def _wait_until_serving(self, member: int) -> None:
         """Wait for a member that has just returned. It sends heartbeats before it listens and mounts its pools."""
@@ -166,7 +166,10 @@ class DivergedData:
         local_state = self._node.local_state
         interrupted = self._interrupted | intents.instances_with_intents(local_state)
         if id in interrupted or volume_snapshots.has_intents(local_state, volume.id):
-            raise NodeError("An interrupted operation has left the instance's files in an unknown state")
+            raise NodeError(
+                "Cannot copy the instance's files, because an operation on them was interrupted and has not been "
+                "cleaned up yet"
+            )
 
     async def send(self, id: str, volume: VolumeRef, socket: Socket) -> None:
         """Send the files of one of an instance's volumes to its new member. This member's database may be stale."""
@@ -175,7 +178,7 @@ class DivergedData:
 
         async def check_readable() -> None:  # An empty mount point would empty the receiver's volume.
             if not await driver.is_readable(volume.on_host):
-                raise NotFound(f"This member cannot read the {volume.on_host}")
+                raise NotFound(f"This member cannot read the {volume.on_host}. Check its storage pool")
 
         await check_readable()
         channel = FilesystemChannel(socket)
@@ -253,7 +256,11 @@ class DivergedData:
         except Unavailable:
             raise
         except (NodeError, DriverError) as error:
-            logger.warning("keeping the old data of an instance", instance=names, reason=error_message(error))
+            logger.warning(
+                "keeping an instance's data from before its failover as diverged data",
+                instance=names,
+                reason=error_message(error),
+            )
             return None
 
     async def _set_volumes_aside(
@@ -329,7 +336,7 @@ class DivergedData:
             replicas={id: replica for id, replica in replicas.items() if replica},
             has_changed=has_changed,
         )
-        await self._transact(write, f"set aside the old data of instance {divergence.name}")
+        await self._transact(write, f"keep the diverged data of instance {divergence.name}")
 
     async def delete(self, key: str) -> None:
         """Delete diverged data that a user has discarded or that an instance has started from, and then its record."""
@@ -343,7 +350,9 @@ class DivergedData:
 
         def set_retired(tx: Tx, is_retired: bool = True) -> None:
             if tx.get(DIVERGED, key, group) != divergence:
-                raise Unavailable("The diverged data has found a new use")
+                raise Unavailable(
+                    "The diverged data was not deleted, because another operation has changed it in the meantime"
+                )
             tx.put(DIVERGED, key, msgspec.structs.replace(divergence, is_retired=is_retired), group)
 
         reason: deletions.Reason = deletions.Requested()

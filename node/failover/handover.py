@@ -60,7 +60,10 @@ def plan(node: Node, id: str, reason: str, *, accepts_loss: bool, exclude: Colle
             raise NodeError(obstacle)
         if not accepts_loss and source not in node.members.reachable():
             force = copies.command("force", instance.project, instance.name)
-            raise NodeError(f"{name_of(view, source)} is offline. To accept a loss, use {force}")
+            raise NodeError(
+                f"{name_of(view, source)} is offline. To accept the loss of the writes since the last replication, "
+                f"use {force}"
+            )
         return Handover(uuid.uuid4().hex, source, choose_target(node, instance, others, exclude), reason, accepts_loss)
     except NodeError as error:
         raise Invalid(f'Cannot fail over instance "{instance.name}": {error}') from None
@@ -118,7 +121,7 @@ async def wait_until_done(node: Node, id: str, handover: Handover) -> None:
         with trio.move_on_after(scaled_timeout(_START_TIMEOUT)):
             await node.log.wait_until(is_started)
             return
-    raise NodeError(f'Instance "{name}" has failed over, but has not started yet. See "lxc warning list"')
+    raise NodeError(f'Instance "{name}" has failed over, but has not started yet. See "lxd-node warning list"')
 
 
 async def leave(node: Node, id: str) -> None:
@@ -135,7 +138,9 @@ async def leave(node: Node, id: str) -> None:
         return
     await wait_for_members(node)
     if not node.members.is_dispensable():
-        raise NodeError("The cluster has no quorum without this member")
+        raise NodeError(
+            "Cannot move protected instances to another member: the cluster has no quorum without this member"
+        )
     handover = pending_handover(view(), id)
     if handover is None:
         handover = plan(node, id, "its host was shut down", accepts_loss=False)
@@ -147,7 +152,9 @@ async def leave(node: Node, id: str) -> None:
         await abort(node, handover, f"{name_of(view(), handover.target)} did not take over in time")
     unfinished = view().get(HANDOVERS, id)
     if unfinished:
-        raise NodeError(unfinished.error or "The cluster has lost its quorum")
+        raise NodeError(
+            unfinished.error or "The failover could not be completed, because the cluster has lost its quorum"
+        )
 
     def is_cleaned_up() -> bool:
         return (
@@ -186,7 +193,9 @@ async def obtain_release(node: Node, id: str, handover: Handover) -> db.Release 
             raise NodeError("it is offline")
         return msgspec.convert(response.metadata(), db.Release)
     except NodeError as error:
-        raise Unavailable(f"{name_of(node.store.view(), handover.source)} has not released it: {error}") from None
+        raise Unavailable(
+            f"Cannot confirm that the instance has stopped on {name_of(node.store.view(), handover.source)}: {error}"
+        ) from None
 
 
 class Releases:
@@ -221,7 +230,9 @@ class Releases:
         await self._node.watermark.advance()
         # The leader has decided from a report that is a few seconds old.
         if handover.full_pool and not (await self._storage.driver(handover.full_pool).space()).is_full:
-            raise NodeError(f'Storage pool "{handover.full_pool}" is no longer full')
+            raise NodeError(
+                f'The failover is not needed, because storage pool "{handover.full_pool}" is no longer full'
+            )
         await runner.end_one_offs()
         if not handover.accepts_loss:
             if any(has_combined_move(self._node.local_state, instance.id) for instance in group):
@@ -236,7 +247,11 @@ class Releases:
                 with trio.move_on_at(deadline):
                     results.append(await self._release_cleanly(id, handover))
             except Exception as error:  # The instance is killed instead.
-                logger.warning("failed to release an instance cleanly", id=id, error=error_message(error))
+                logger.warning(
+                    "failed to stop an instance cleanly for its failover, so it will be killed",
+                    id=id,
+                    error=error_message(error),
+                )
             done.set()
 
         self._node.jobs.start(_RELEASE, id, attempt)  # A call that waits for a hung disk cannot be cancelled.

@@ -20,11 +20,11 @@ def of_volume(view: View, id: str, member: int, members: Members) -> str:
         return "its data stays in the shared pool"
     newest = next((copy for copy in copies_of(view, id) if copy.member != member), None)
     if newest is None:
-        return "no other member has a copy, so all of its data is given up"
+        return "no other member has a copy, so all of its data will be lost"
     report = freshness.report_of(members, member)
     until = to_datetime(report.current_at([newest.replica]) if newest.replica else newest.until)
     holder = name_of(view, newest.member)
-    return f"{holder} keeps {_NOUNS[newest.kind]} with {copies.period(None, until)}, and later writes are given up"
+    return f"{holder} keeps {_NOUNS[newest.kind]} with {copies.period(None, until)}, and later writes will be lost"
 
 
 def last_reachable_copies(view: View, member: int, members: Members) -> list[str]:
@@ -46,6 +46,6 @@ def diverged_data(view: View, member: int, members: Members) -> list[str]:
     """Describe each entry of a member's diverged data."""
     found = (copies.describe(view, entry, members) for entry in copies.listed(view) if entry.member == member)
     return [
-        f"diverged data {copy.name} of {copy.location}: {copies.period(copy.since, copy.until)} are given up"
+        f"diverged data {copy.name} of {copy.location}: {copies.period(copy.since, copy.until)} will be lost"
         for copy in found
     ]

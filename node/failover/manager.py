@@ -60,7 +60,7 @@ _START = JobKind("start", INSTANCES.name)
 _DELETE_REPLICA = JobKind("delete the replica of", INSTANCES.name)
 _EXPIRE_REPLICA = JobKind("expire the cached replica of", INSTANCES.name)
 _DELETE_PARENTS = JobKind("delete the parent copies of", INSTANCES.name)
-_SET_ASIDE = JobKind("set aside diverged data", DIVERGENCES.name)
+_SET_ASIDE = JobKind("keep diverged data", DIVERGENCES.name)
 _DELETE_DIVERGED = JobKind("delete diverged data", DIVERGED.name)
 _SWEEP = JobKind("delete unused parent copies", "")
 _SETTLE = JobKind("check the protection of", INSTANCES.name)
@@ -315,7 +315,7 @@ class Failover:
             return False
         for instance in group:
             if pool := failover_policy.failed_pool(instance, self._node.members, self._node.member):  # It may hang.
-                raise NodeError(f'Storage pool "{pool}" has failed')
+                raise NodeError(f'Cannot replicate the instance, because storage pool "{pool}" has failed')
         if self.lease.is_handing_over(id):  # The release replicates, and the target must get exactly that replica.
             return False
         if all(
@@ -338,7 +338,10 @@ class Failover:
         """Raise Invalid unless an instance is replicated to a standby."""
         view = self._node.store.view()
         if not (failover_policy.is_eligible(view, id) and failover_policy.needs_replica(view, expand(view, id))):
-            raise Invalid(f"The instance has no replica: that needs {FAILOVER}=true and a btrfs or ZFS pool")
+            raise Invalid(
+                f"The instance has no replica. Only instances with {FAILOVER}=true on a btrfs or ZFS pool are "
+                "replicated"
+            )
 
     async def replicate(self, id: str) -> None:
         """Update the replica of one of this member's instances now. Raises NodeError or DriverError."""
@@ -449,7 +452,11 @@ class Failover:
             await handover.leave(self._node, id)
         except (NodeError, DriverError, OSError, trio.TooSlowError) as error:
             reason = "Its last replication took too long" if isinstance(error, trio.TooSlowError) else str(error)
-            logger.warning("instance is not handed over at shutdown", instance=self._reports.name(id), reason=reason)
+            logger.warning(
+                "failed to move a protected instance to another member at shutdown",
+                instance=self._reports.name(id),
+                reason=reason,
+            )
 
 
 @contextmanager

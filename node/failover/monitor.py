@@ -102,14 +102,14 @@ async def _step(node: Node, view: View, due: list[tuple[int, str]], cold_start: 
         await node.store.transact(func, requestor="leader", request=f"{action} {name_of(view, member)}")
 
     for member, token in due:
-        logger.warning("lease has expired: failing over its instances", member=name_of(view, member))
-        await commit(partial(_expire, member=member, token=token), "expire the lease of", member)
+        logger.warning("member has stopped responding: failing over its instances", member=name_of(view, member))
+        await commit(partial(_expire, member=member, token=token), "declare the failure of", member)
     ages, without_lease = node.log.liveness(), node.members.without_lease()
     for key, lease in node.store.view().all(LEASES):
         member = int(key)
         is_silent = ages.get(member, 0.0) > SILENT_AFTER or member in without_lease
         if lease.state == "active" and is_silent and (lease.containers or has_leased_addresses(view, member)):
-            await commit(partial(lease_db.revoke, member=member, token=lease.token), "revoke the lease of", member)
+            await commit(partial(lease_db.revoke, member=member, token=lease.token), "prepare the failover of", member)
         elif lease.state == "expired" and (planned := _plan(node, member, lease, cold_start)) != lease:
             await commit(partial(_assign, member=member, planned=planned), "plan the failover of", member)
 
@@ -151,7 +151,10 @@ def _plan(node: Node, member: int, lease: Lease, cold_start: ColdStart) -> Lease
                 problems[id] = f"{error}{copies.advice(view, instance)}"
                 continue
             if unfenced := groups.names(one for one in group if one.id not in lease.containers):
-                problems[id] = f"{unfenced} of its group may still be running on the failed member. Start that member"
+                problems[id] = (
+                    f"{unfenced}, which must fail over with it, may still be running on the failed member. Start that "
+                    "member"
+                )
             elif reason := _reason_to_wait(node, instance, lease, cold_start):
                 force = copies.command("force", instance.project, instance.name)
                 problems[id] = f"{reason}. Start that member, or run {force}"
@@ -170,9 +173,9 @@ def _reason_to_wait(node: Node, instance: Expanded, lease: Lease, cold_start: Co
     if not failover_policy.needs_replica(view, instance):
         return ""
     if any(grouped.id in lease.awaited for grouped in groups.of(view, instance)):
-        return "its daemon was stopped on purpose, and the replica lacks the latest writes"
+        return "the daemon on its member was stopped on purpose, and the replica lacks the latest writes"
     if cold_start.is_awaited(member, trio.current_time(), node.settings.number(HEALING_BOOT_GRACE)):
-        return f"it may still be booting, and {HEALING_BOOT_GRACE} has not passed"
+        return f"its member may still be booting, and {HEALING_BOOT_GRACE} has not passed"
     return ""
 
 

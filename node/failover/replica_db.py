@@ -217,7 +217,7 @@ def _name_conflict(view: View, instance: Expanded, member: int) -> str:
 
     left = view.cached((_name_conflict, member), index)
     is_left = bool(left) and not left.isdisjoint([instance.qualified_name, *volume_ids(view, [instance])])
-    return "has yet to return and set its old data of the instance aside" if is_left else ""
+    return "has not cleaned up the instance's data from before the last failover yet" if is_left else ""
 
 
 # Replication

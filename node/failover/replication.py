@@ -389,7 +389,7 @@ class Replication:
                 raise NodeError(str(error)) if standby in node.members.reachable() else error from None
             await self._prune(request.replicas)
             return request.taken_at
-        raise Interrupted("The transfer was aborted for another operation on the instance")
+        raise Interrupted("The replication was aborted, because another operation needed the instance. Try again")
 
     async def _request_noting_refusal(self, request: ReplicaRequest) -> None:
         """Like `_request`, but remember a refusal for the status and for the next choice of a standby."""
@@ -410,7 +410,10 @@ class Replication:
         view = self._node.store.view()
         group = self._group(next((id for id in instances if view.get(INSTANCES, id)), instances[0]))
         if [instance.id for instance in group] != list(instances) or self._volumes(group) != volumes:
-            raise Interrupted("Its volumes, or the instances that share them, have changed. Try again")
+            raise Interrupted(
+                "The replication was aborted, because the instance's volumes, or the instances that share them, have "
+                "changed. Try again"
+            )
         if not all(failover_policy.is_eligible(view, id) for id in instances):
             raise Interrupted("The instance is no longer protected")
         return group

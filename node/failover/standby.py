@@ -88,7 +88,10 @@ class Standby:
             is_offline = partial(node.peers.wait_offline, transfer.owner)
             try:
                 if not await run_until(fetch_all, is_offline, partial(node.log.wait_until, is_lost)):
-                    raise Unavailable("The instance's member is offline, or no longer has the instance")
+                    raise Unavailable(
+                        "The replication was aborted, because the instance's member is offline, or no longer has the "
+                        "instance"
+                    )
             except (Exception, trio.Cancelled):  # The owner aborts a transfer by closing its connection.
                 with trio.CancelScope(shield=True):
                     await self._delete_unrecorded(request, previous)
@@ -116,7 +119,10 @@ class Standby:
         node = self._node
         view = node.store.view()
         if any(has_diverged(view, node.member, id) for id in request.replicas):  # That may need the same sets.
-            raise Unavailable(f"{name_of(view, node.member)} has yet to set its old data aside")
+            raise Unavailable(
+                f"{name_of(view, node.member)} cannot receive a replica yet, because it is still cleaning up after a "
+                "failover. Try again shortly"
+            )
         previous = replica_db.current_replicas(view, request.transfer, request.replicas)
         pools = {id: pools_of(view, replica, request.replicas[id]) for id, replica in previous.items()}
         present = {id: await self._names(id, pools[id]) for id in previous}
@@ -126,7 +132,10 @@ class Standby:
         if not needed <= set[str]().union(*present.values()):
             remaining = {id: _with_only(replica, present[id]) for id, replica in previous.items()}
             await self._transact(partial(write, new=remaining))
-            raise NodeError(f"The replica is missing on {name_of(view, node.member)}: starting again")
+            raise NodeError(
+                f"The replica is missing on {name_of(view, node.member)}. The next replication will send the missing "
+                "data again"
+            )
         if not request.parents:
             return previous
         if any(present[id] - {copy.name for copy in replica.copies} for id, replica in previous.items()):
@@ -149,7 +158,7 @@ class Standby:
             skips_old = is_routine and not intents.has_replicated_move(node.local_state, id)
             volumes += [copy.volume for copy in replica.copies if copy.name in request.parents or not skips_old]
         if taken := await self._find_taken(volumes):
-            return f'has other data in the place of {taken.pool}/{taken.on_host.path} (see "lxd-node doctor" there)'
+            return f'already has other data at {taken.pool}/{taken.on_host.path} (run "lxd-node doctor" on that member)'
         return ""
 
     async def _find_taken(self, volumes: Iterable[VolumeRef]) -> VolumeRef | None:
@@ -168,7 +177,10 @@ class Standby:
         url = f"{PATH}/{id}?copy={copy.name}"
         async with self._node.peers.exchange(request.transfer.owner, "GET", url) as exchange:
             if exchange.status != 200:
-                raise NodeError(f"The instance's member returned HTTP status {exchange.status} for {url}")
+                raise NodeError(
+                    f"The replication has failed: the instance's member returned HTTP status {exchange.status} for "
+                    f"{url}"
+                )
             try:
                 async with aclosing(self.intake.watch(arrival, exchange.chunks())) as chunks:
                     await replicas.receive(RECEIVED + id, copy.name, parent, chunks)
@@ -201,7 +213,10 @@ class Standby:
         """Check that this member has no data under the names of some volumes."""
         if taken := await self._find_taken(volumes):
             location = self._storage.driver(taken.pool).location(taken.on_host)
-            raise NodeError(f'An orphaned volume is in the way: adopt {location}, or delete it with "forget"')
+            raise NodeError(
+                f'An orphaned volume already exists at {location}. Recover it with "lxd-node adopt", or delete it '
+                'with "lxd-node forget"'
+            )
 
     async def promote(self, parts: Sequence[VolumeRef], newer: str = "") -> None:
         """Create a volume from its replica, replacing what an interrupted attempt has created.
@@ -234,10 +249,15 @@ class Standby:
 
         original = original_of(node.store.view(), id)
         if original and original.member not in {node.member, *node.members.reachable()}:  # This spares the barriers.
-            raise Unavailable(f"{name_of(node.store.view(), original.member)} has the other copy, and is offline")
+            raise Unavailable(
+                f"The replica is not deleted yet, because {name_of(node.store.view(), original.member)}, which has "
+                "the original volume, is offline"
+            )
         await node.store.confirm()
         if has_diverged(node.store.view(), node.member, id):  # That may need the same set of copies.
-            raise Unavailable("This member has yet to set its old data of the volume aside")
+            raise Unavailable(
+                "The replica is not deleted yet, because this member is still cleaning up after a failover"
+            )
         if lost := self._lost_with(id):
             await self._keep_as_orphans(lost)
         async with self.locked([id]):
@@ -256,7 +276,7 @@ class Standby:
         def retire(tx: Tx) -> None:
             is_obsolete = replica_db.is_obsolete(tx.peek, id, node.member)
             if tx.get(REPLICAS, str(node.member), id) != replica or not is_obsolete:
-                raise Unavailable("The replica has found a new use")
+                raise Unavailable("The replica was not deleted, because it has changed or is needed again")
             set_replica(tx, id, node.member, replica, state="retired")
 
         if replica.state == "discarded":
@@ -267,7 +287,9 @@ class Standby:
         try:
             return await self._storage.retirement.retire([replica.successor or id], retire, "retire a replica")
         except NoOriginal:  # The next attempt finds the replica discarded, or keeps it as an orphan.
-            raise Unavailable("The volume has just lost its record") from None
+            raise Unavailable(
+                "The replica is not deleted yet, because the original volume was just removed from the database"
+            ) from None
 
     def _is_lost(self, id: str, replica: Replica) -> bool:
         """Return whether a replica has data whose volume has lost its record, although no user has deleted it."""
@@ -355,7 +377,10 @@ async def keep_as_replica(storage: Storage, id: str, replica: Replica) -> None:
 
 def _replace(tx: Tx, request: ReplicaRequest, old: Mapping[str, Replica], new: Mapping[str, Replica]) -> None:
     if replica_db.current_replicas(tx, request.transfer, old) != old:
-        raise NodeError("The replica was changed by an earlier transfer")
+        raise NodeError(
+            "The replication was aborted, because another replication has changed the replica at the same time. Try "
+            "again"
+        )
     replica_db.put_replicas(tx, request.transfer, new)
 
 

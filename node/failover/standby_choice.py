@@ -48,7 +48,7 @@ def choose_standby(node: Node, group: Sequence[Expanded], volume: str, refusing:
     obstacles = replica_db.standby_obstacles(view, instance, node.members)
     tried = {member for other in group for member in db.unstarted_on(view, other)}
     if any(not obstacles[number] for number in (node.members.reachable() & obstacles.keys()).difference(tried)):
-        obstacles |= dict.fromkeys(obstacles.keys() & tried, "has failed to start it")
+        obstacles |= dict.fromkeys(obstacles.keys() & tried, "has already failed to start the instance")
     usable = {number: member_db.name_of(view, number) for number, reason in obstacles.items() if not reason}
     reachable = (node.members.reachable() - node.members.stopping()) & usable.keys()
     candidates = _with_room(node, group, volume, reachable, refusing)
@@ -64,7 +64,10 @@ def choose_standby(node: Node, group: Sequence[Expanded], volume: str, refusing:
         if is_preferred and (current in candidates or is_awaited):
             return current
     if (source := _awaited_source(node, group, volume, candidates)) and source not in {*tried, *refusing}:
-        raise Unavailable(f"Waiting for the return of {member_db.name_of(view, source)}, which needs only the changes")
+        raise Unavailable(
+            f"Replication is paused until {member_db.name_of(view, source)} is back online, because that member "
+            "already has most of the data"
+        )
     if not candidates:
         reasons = (f"{member_db.name_of(view, number)} {why or 'is offline'}" for number, why in obstacles.items())
         raise NodeError(f"No member can be the standby: {'; '.join(reasons)}")

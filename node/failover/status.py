@@ -187,7 +187,7 @@ def _hindrance(status: FailoverStatus, problem: freshness.Problem | None) -> str
         return f'its storage pool "{full.name}" on {full.location} is full'
     if full:
         return f'the storage pool "{full.name}" on {full.location} has no room for its replica'
-    return "its transfers to the standby fail" if problem else ""
+    return "the replication to its standby keeps failing" if problem else ""
 
 
 def _future_standby(view: View, group: list[Expanded]) -> int | None:
@@ -258,7 +258,7 @@ def _progress(view: View, instance: Expanded) -> str:
     if lease and instance.id in lease.targets:
         return f"{name_of(view, lease.targets[instance.id])} is taking over"
     if handover := pending_handover(view, instance.id):
-        return f"{name_of(view, handover.target)} takes over as soon as it has certainly stopped"
+        return f"{name_of(view, handover.target)} takes over as soon as the instance has stopped on its old member"
     if db.unstarted_on(view, instance) and not db.is_fenced(view, instance.id):
         return "it has not started on its new member yet"
     return ""
@@ -282,7 +282,7 @@ def _why_unprotected(view: View, instance: Expanded, usable: list[GroupReplica],
     if lease and instance.id in lease.problems:
         return lease.problems[instance.id]
     if lease and instance.id in lease.awaited:
-        return "its daemon was stopped on purpose, so it waits for that daemon"
+        return "the daemon on its member was stopped on purpose, so the instance waits for that daemon to start again"
     aborted = view.get(HANDOVERS, instance.id)
     if aborted and aborted.error and failover_policy.failed_pool(instance, members, instance.record.member):
         return f"its failover was aborted: {aborted.error}"

@@ -231,14 +231,16 @@ class Takeovers:
             if store.view().get(TAKEOVERS, key) != takeover:
                 raise NodeError("The instance has failed over to another member")
             if not all(db.is_failing_over(store.view(), id, takeover.member) for id in takeover.instances):
-                raise Unavailable("Another member is trying to take the instance")
+                raise Unavailable(
+                    'Another member has also begun to fail over the instance. See "lxd-node failover list"'
+                )
 
         if driver.is_shared:
             await driver.evict(volume.on_host, confirm)
             for part in parts:
                 await driver.activate(part.on_host)
         elif not await driver.has_volume(volume.on_host):
-            raise NodeError(f"The {volume.on_host} is missing, although it has been created")
+            raise NodeError(f"Cannot fail over: the {volume.on_host} is missing from its storage pool on this member")
         elif volume.kind is Kind.CUSTOM:
             await apply_size(driver, volumes_db.locate(store.view(), volume.id)[1])
             await fsutil.sync(driver.path(volume.on_host))
@@ -282,7 +284,9 @@ class Takeovers:
             tried = db.unstarted_on(node.store.view(), expand(node.store.view(), id))
             if tried and self._failed_starts[id] >= _LOCAL_STARTS:
                 with suppress(NodeError):  # No other member has the data yet, or all have tried.
-                    planned = handover.plan(node, id, "it did not start there", accepts_loss=False, exclude=tried)
+                    planned = handover.plan(
+                        node, id, "the instance did not start on that member", accepts_loss=False, exclude=tried
+                    )
                     await handover.request(node, id, planned, f"member:{node.member}")
             raise
         del self._failed_starts[id]

@@ -94,9 +94,14 @@ def data_to_start(view: View, ids: Collection[str], member: int, choice: str) ->
         for id, parts in by_volume(left.volumes).items():
             found[id] = Replica(tuple(Copy(part, "", left.states.get(part.id, {})) for part in parts), left.until)
     if name := replica_db.missing_volume(view, ids, found):
-        raise NodeError(f'it lacks the volume "{name}"' if choice else f'The replica lacks the volume "{name}"')
+        raise NodeError(
+            f'the chosen copy lacks the volume "{name}"' if choice else f'The replica lacks the volume "{name}"'
+        )
     if not choice and any(replica.is_outdated for replica in found.values()):
-        raise NodeError("The replica is from before the last failover")
+        raise NodeError(
+            "Cannot fail over automatically, because the replica lacks all writes since the previous failover. To "
+            'start from it anyway, run "lxd-node failover force"'
+        )
     return {id: found[id] for id in ids}
 
 
@@ -154,7 +159,9 @@ def _plan(tx: Tx, group: list[Expanded], target: int, release: db.Release | None
             is_complete = is_complete and has_all_parts and 0 < final_at <= started[id].taken_at
     handover = pending_handover(tx, group[0].id)
     if release and not is_complete and handover and not handover.accepts_loss:
-        raise NodeError("A snapshot was created after its last replication. Try again")
+        raise NodeError(
+            "Cannot fail over the instance yet, because its replica lacks a snapshot that was just created. Try again"
+        )
     return _Plan(group, group[0].record.member, target, choice, chosen, started, common, is_complete)
 
 

@@ -19,8 +19,8 @@ def why_left_behind(view: View, instance: Expanded) -> str:
     if settings_of(view, instance.record.member).evacuated:
         for grouped in groups.of(view, instance):
             if (mode := grouped.config.get("cluster.evacuate")) in STOP_MODES:
-                which = "the instance" if grouped is instance else f'"{grouped.name}" of its group'
-                return f"it is evacuated, and {which} has cluster.evacuate={mode}"
+                which = "the instance" if grouped is instance else f'"{grouped.name}", which moves with it,'
+                return f"its member is evacuated, and {which} has cluster.evacuate={mode}"
     return ""
 
 
@@ -40,7 +40,7 @@ def choose_target(node: Node, instance: Expanded, targets: Mapping[str, int], ex
         return _choose_for_shared_storage(node, groups.of(view, instance), targets, reachable - set(exclude))
     reasons = []
     obstacles = replica_db.standby_obstacles(view, instance, node.members)
-    obstacles |= dict.fromkeys(exclude, "has failed to start it")
+    obstacles |= dict.fromkeys(exclude, "has already failed to start the instance")
     replicas = replica_db.group_replicas(view, groups.of(view, instance))
     # A recorded obstacle rules out nothing, because it is not checked again while the instance's member is down.
     for found in sorted(replicas, key=lambda found: bool(found.obstacle)):

@@ -87,5 +87,5 @@ async def _connected(live: InstanceHandle, port: int) -> AsyncIterator[trio.Sock
                 continue
             yield trio.SocketStream(sock)
             return
-    reasons.append("no managed network has given the instance an address. Without one, use healthcheck.command")
+    reasons.append("the instance has no address on a managed network. Use healthcheck.command instead")
     raise NodeError(f"Cannot connect to port {port}: {reasons[0]}")

@@ -79,7 +79,11 @@ class ImageUpdater:
         """
         fingerprint, image = db.find(self._node.store.view(), project, fingerprint)
         if image.update_source is None:
-            raise NotFound(with_remedy("Image source not found", f"Image '{fingerprint[:12]}' has no update source"))
+            raise NotFound(
+                with_remedy(
+                    "Image source not found", f"Cannot refresh image '{fingerprint[:12]}': it has no update source"
+                )
+            )
         options = DownloadOptions(
             auto_update=image.auto_update,
             cached=image.cached,

@@ -180,7 +180,10 @@ def check_same_files(view: View, fingerprint: str, image: Image) -> None:
     A split image has the same fingerprint as the concatenation of its two files.
     """
     if projects_with(view, fingerprint) and find_in_any_project(view, fingerprint).split != image.split:
-        raise NodeError(f"Image {fingerprint[:12]} is already stored as {'one file' if image.split else 'two files'}")
+        raise NodeError(
+            f"Image {fingerprint[:12]} is already stored as {'one file' if image.split else 'two files'}. Import it in "
+            "the same format"
+        )
 
 
 def add_placement(tx: Tx, fingerprint: str, member: int) -> None:
@@ -294,7 +297,7 @@ def check_already_public(view: View, project: str, fingerprint: str) -> None:
     """
     if not find(view, project, fingerprint)[1].public:
         raise NodeError(
-            f"Image {fingerprint[:12]} already exists and is private: to make it public, use lxc image edit"
+            f"Image {fingerprint[:12]} already exists and is private: to make it public, use lxd-node image edit"
         )
 
 

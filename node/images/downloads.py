@@ -145,8 +145,9 @@ class Downloads:
         restricted = restricted or is_restricted(get_project(view, project))
         if restricted and owner != project:
             raise Forbidden(
-                f'Cannot pull an image for project "{project}": it lacks {IMAGES_FEATURE}, and a restricted project '
-                f'or client may not add images to project "{owner}"'
+                f'Cannot pull an image for project "{project}": the project uses the images of project "{owner}", to '
+                "which a restricted project or client may not add. Ask an administrator to pull the image, or to "
+                f"enable {IMAGES_FEATURE}"
             )
         try:
             source = Remote.in_registry(Reference.parse(reference), project, restricted=restricted)

@@ -94,7 +94,7 @@ def _metadata(config: ConfigFile, properties: Mapping[str, str]) -> bytes:
     architecture = best_platform(config).linux_architecture
     defaults = msgspec.json.encode(config.config or ImageConfig())
     if len(defaults) > _MAX_CONFIG:
-        raise DriverError(f"its command and environment have more than {_MAX_CONFIG} bytes")
+        raise DriverError(f"the image's command and environment have more than {_MAX_CONFIG} bytes")
     # Reproducible builds have no date, or that of 1970, but metadata.yaml needs one.
     created = int(config.created.timestamp()) if config.created and config.created.year > 1970 else 1
     own = {"type": "oci", "architecture": architecture, "oci.config": defaults.decode()}
@@ -138,12 +138,12 @@ class _SpaceBudget:
         self._upload.add(max(size - self._upload.size, 0))
         if size > (limit := _FREE_EXPANSION + _MAX_RATIO * self._compressed):
             raise TooLarge(
-                f"its {format_size(self._compressed)} unpack to more than {format_size(limit)}, so it is refused as "
-                "a decompression bomb"
+                f"the image's {format_size(self._compressed)} unpack to more than {format_size(limit)}, so it is "
+                "refused as a decompression bomb"
             )
         space = await trio.to_thread.run_sync(os.statvfs, directory)
         if size > space.f_bavail * space.f_frsize or (space.f_files and files > space.f_favail):
-            raise TooLarge("unpacking it would use more than half of this server's free disk space")
+            raise TooLarge("unpacking the image would use more than half of this server's free disk space")
         return size
 
 

@@ -26,7 +26,9 @@ def _check(registry: Registry) -> None:
         if registry.certificate:
             fingerprint_of_pem(registry.certificate)
     except ValueError:
-        raise Invalid("Invalid certificate for a registry: give that of its authority, in PEM format") from None
+        raise Invalid(
+            "Invalid certificate for a registry: give the certificate of the registry's CA, in PEM format"
+        ) from None
 
 
 def put(tx: Tx, registry: Registry) -> None:

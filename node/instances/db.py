@@ -226,10 +226,10 @@ def outside_moved_stack(view: View, wanted: InstanceSpec, member: int) -> tuple[
     target = member_db.name_of(view, home)
     project = explicit_project(wanted.project)
     move = shell_command("lxd-node move", wanted.name, target=target, project=project)
-    rejoin = shell_command("lxc config set", wanted.name, f"{STACK}={stack}", project=project)
+    rejoin = shell_command("lxd-node config set", wanted.name, f"{STACK}={stack}", project=project)
     warning = (
-        f'The instance is restored outside the stack "{stack}", which is now on {target}. To rejoin it, run '
-        f'"{move}" and "{rejoin}"'
+        f'The instance is restored outside the stack "{stack}", which is now on {target}. To add the instance to the '
+        f'stack again, run "{move}" and "{rejoin}"'
     )
     return replace(wanted, config={key: value for key, value in wanted.config.items() if key != STACK}), [warning]
 

@@ -250,8 +250,8 @@ def check(tx: Tx, id: str) -> None:
     ]
     if differing:
         raise Invalid(
-            f'Instance "{instance.name}" {groups.describe_tie(instance, differing)}, so they have one standby. '
-            f"Unset {FAILOVER_STANDBY} there first"
+            f'Instance "{instance.name}" {groups.describe_tie(instance, differing)}, so they must have the same '
+            f"standby. Unset {FAILOVER_STANDBY} on the other instances first"
         )
 
 
@@ -313,19 +313,22 @@ def _check_sharing(view: View, instance: Expanded, old: list[disks.Disk], *, was
                 if user.project != instance.project:  # The client may not know of that instance.
                     if was_protected or is_requested(view, user.record):
                         raise Invalid(
-                            f"{refusal}: an instance of another project attaches it, and one of the two has "
-                            f"{FAILOVER}=true. Use another volume"
+                            f"{refusal}: the volume is attached to an instance of another project, and one of the two "
+                            f"instances has {FAILOVER}=true. Use another volume"
                         )
                 elif not is_requested(view, user.record):
                     if was_protected:
-                        raise Invalid(f'{refusal}: "{user.name}" attaches it too. Set {FAILOVER}=true there first')
+                        raise Invalid(
+                            f'{refusal}: the volume is also attached to "{user.name}", which is not protected. Set '
+                            f'{FAILOVER}=true on "{user.name}" first'
+                        )
                 elif _cannot_share(disk, instance, user) or (is_own and obstacle(view, instance)):
                     raise Invalid(
-                        f'{refusal}: it fails over together with instance "{user.name}". Detach it there, or unset '
-                        f"{FAILOVER}"
+                        f'{refusal}: the volume fails over together with instance "{user.name}". Detach it from '
+                        f'"{user.name}", or unset {FAILOVER}'
                     )
                 elif not is_own:
                     raise Invalid(
-                        f'{refusal}: it fails over together with instance "{user.name}". Set {FAILOVER}=true on '
-                        f'"{instance.name}" too, so that both do'
+                        f'{refusal}: the volume fails over together with instance "{user.name}". Set {FAILOVER}=true '
+                        f'on "{instance.name}" too, so that both instances fail over together'
                     )

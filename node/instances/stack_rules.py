@@ -75,8 +75,8 @@ def _check_member(tx: Tx, id: str, instance: Instance, *, is_joining: bool) -> N
         if other.member != instance.member and (other.phase != "pending" or is_joining):
             member = name_of(tx.peek, other.member)
             raise Invalid(
-                f'Cannot add "{instance.name}" to the stack "{stack}": a stack runs on one member, and this one is on '
-                f"{member}. Create the instance on {member}, or move it there first"
+                f'Cannot add "{instance.name}" to the stack "{stack}": all instances of a stack run on one member, '
+                f"and this stack is on {member}. Create the instance on {member}, or move it there first"
             )
 
 

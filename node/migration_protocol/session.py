@@ -223,10 +223,11 @@ def _negotiation_error(offer: Header, sink_header: Header, *, is_live: bool) -> 
         return "Got no CRIU socket type for live migration"
     if (offer.fs == BLOCK) != (sink_header.fs == BLOCK):
         return (
-            "One server has a block volume and the other a file system volume: request the content type of the source"
+            "Cannot copy between a block volume and a file system volume. Request the same content type as that of "
+            "the source"
         )
     if sink_header.base and not any(snapshot.id and snapshot.name == sink_header.base for snapshot in offer.snapshots):
-        return "The other server asked for the differences from a snapshot that was not offered"
+        return "The other server requested an incremental transfer from an unknown snapshot"
     return ""
 
 

@@ -104,7 +104,7 @@ class CombinedMoves:
             return
         if record.member != self._node.member:
             if progress.has_failed:
-                raise Abandoned("the instance has left its member")
+                raise Abandoned("the instance is on another member now")
             return  # The last step has committed.
         if record.phase == "moving":
             raise Unavailable("the outcome of the instance's move is not known yet")

@@ -75,9 +75,14 @@ def begin(
     """
     instance = _get(tx, id)
     if instance.is_temporary:
-        raise Invalid(f'Cannot move "{instance.name}": it is the copy of a restore test, and is deleted afterwards')
+        raise Invalid(
+            f'Cannot move "{instance.name}": it is a temporary copy for a restore test, and is deleted after the test'
+        )
     if stacks.is_one_off(instance):
-        raise Invalid(f'Cannot move "{instance.name}": it is a one-off container, which ends when its stack moves')
+        raise Invalid(
+            f'Cannot move "{instance.name}": it is a one-off container from "compose run". Such containers are '
+            "stopped when their stack moves"
+        )
     # The member that was moving it may be offline too. Anything that member writes later is rejected.
     if not (is_abandoned and instance.phase == "moving"):
         check_created(instance)

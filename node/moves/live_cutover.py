@@ -26,10 +26,10 @@ class CheckpointFailed(DriverError):
     """CRIU cannot checkpoint a container for a live migration. The message suggests a stateless copy or a stop."""
 
     def __init__(self, name: str, cause: DriverError) -> None:
-        stop = shell_command("lxc stop", name)
+        stop = shell_command("lxd-node stop", name)
         super().__init__(
             f'Cannot live-migrate container "{name}": CRIU cannot checkpoint it. It is still running. Stop it first '
-            f'("{stop}"), or copy it without its processes ("lxc copy --stateless"). CRIU reported:\n{cause}'
+            f'("{stop}"), or copy it without its processes ("lxd-node copy --stateless"). CRIU reported:\n{cause}'
         )
 
 

@@ -473,7 +473,10 @@ class MoveSource:
     def _get_outgoing(self, id: str) -> Instance:
         instance = get_instance(self._node, id)
         if instance.phase != "moving" or instance.member != self._node.member:
-            raise NodeError(f"Instance '{instance.name}' is not being moved from this member")
+            raise NodeError(
+                f"Cannot send the data of instance '{instance.name}': it is not being moved from this member. Retry "
+                "the move"
+            )
         return instance
 
     def _mounted(self, instance: Instance, snapshot: str) -> AbstractAsyncContextManager[Path]:

@@ -67,8 +67,9 @@ def check_namesakes(view: View, instance: Expanded, target: int, planned: Collec
     for disk in namesakes(view, [instance], target):
         if disk.volume not in planned:
             raise Invalid(
-                f'Cannot move instance "{instance.name}": it would use the volume "{disk.name}" of pool "{disk.pool}" '
-                f"on {name_of(view, target)}, which was not planned when the move began. Retry the move"
+                f'Cannot move instance "{instance.name}": its volumes have changed during the move, so that it would '
+                f'use a different volume "{disk.name}" of pool "{disk.pool}" on {name_of(view, target)}. Retry the '
+                "move"
             )
 
 

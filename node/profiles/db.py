@@ -111,11 +111,11 @@ def add_first_devices(tx: Tx, project: str, pool: str, network: str) -> None:
     devices = {}
     if pool:
         if tx.find(POOLS.kind, pool) is None:
-            raise Invalid(f'Cannot add a root disk: there is no storage pool "{pool}". See "lxc storage list"')
+            raise Invalid(f'Cannot add a root disk: there is no storage pool "{pool}". See "lxd-node storage list"')
         devices["root"] = {"type": "disk", "path": "/", "pool": pool}
     if network:
         if not get_project(tx, project).has(NETWORKS_FEATURE) and find_network(tx, network) is None:
-            raise Invalid(f'Cannot add a NIC: there is no managed network "{network}". See "lxc network list"')
+            raise Invalid(f'Cannot add a NIC: there is no managed network "{network}". See "lxd-node network list"')
         devices["eth0"] = {"type": "nic", "network": network, "name": "eth0"}
     if not devices:
         return

@@ -162,7 +162,7 @@ def _check_empty(tx: Tx, name: str, refusal: str) -> None:
     if left := [url for url in used_by(tx, name) if url != profile_url(name, DEFAULT_PROFILE)]:
         shown = ", ".join(url.partition("?")[0].removeprefix("/1.0/") for url in left[:5])
         more = f" and {len(left) - 5} more" if len(left) > 5 else ""
-        raise Invalid(with_remedy(refusal, f"It is not empty. First delete or move {shown}{more}"))
+        raise Invalid(with_remedy(refusal, f"The project is not empty. First delete or move {shown}{more}"))
 
 
 def _check_config(project: Project) -> None:

@@ -36,7 +36,9 @@ def check_new(tx: Tx, name: str, address: str) -> None:
                 f"({project.config.get(SUBNETS) or 'unset'}). Ask an administrator for an address"
             )
         if any(_is_granted(other, address) for _id, other in tx.all(PROJECTS)):
-            raise Forbidden(f"The listen address {address} is granted to another project by {SUBNETS}")
+            raise Forbidden(
+                f"The listen address {address} is granted to another project by {SUBNETS}. Choose another address"
+            )
     if (limit := _limit(project)) < float("inf") and len(_addresses(tx, name)) >= limit:
         raise Forbidden(
             f'Reached maximum number of fixed addresses in project "{name}": {ADDRESS_LIMIT} is {limit:.0f}'

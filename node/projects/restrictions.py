@@ -397,7 +397,9 @@ def _check_nic(view: View, project: Project, device: Device) -> None:
         if network.type == "physical":
             raise _Violation("Physical networks are forbidden, because a NIC takes the interface from the host", _NIC)
         if network.project == DEFAULT_PROJECT and any(map(nic.get, ACL_KEYS)):
-            raise _Violation("ACLs on the NICs of a shared network are forbidden, as they could override its own", _NIC)
+            raise _Violation(
+                "ACLs on the NICs of a shared network are forbidden, as they could override the network's ACLs", _NIC
+            )
         _check_acl_count(nic)
     if stacks.is_closed_to(network, project.name):
         raise _Violation("The network belongs to a stack of another project", _NIC)

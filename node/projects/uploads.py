@@ -39,7 +39,8 @@ class Upload:
         if self._limit is not None and _received[self._project] + size > self._limit:
             raise TooLarge(
                 f"The images and backups being received are larger than {format_size(self._limit)}, which is "
-                f'"{limits.DISK}" of project "{self._project}"'
+                f'"{limits.DISK}" of project "{self._project}". Import fewer at a time, or have an administrator '
+                "raise the limit"
             )
         if self._is_restricted and _received[self._project] + size > shutil.disk_usage(self._directory).free:
             raise TooLarge(

@@ -105,17 +105,21 @@ def lacks(view: View, record: Forward, instances: Sequence[Expanded]) -> list[La
     if _is_bound(view, record.listen_address, instances):
         return []
     if not record.targets:
-        remedy = 'Publish a port on all addresses, or forward one with "lxc network forward"'
+        remedy = 'Publish a port on all addresses, or forward one with "lxd-node network forward"'
         if len(instances) > 1:
             command = shell_command("lxd-node protect INSTANCE", address=record.listen_address)
-            remedy += f". To lead all ports to one instance of the stack, run: {command}"
+            remedy += f". To forward all ports to one instance of the stack, run: {command}"
         return [Lack("instance", f"{record.description} publishes no port for a fixed address.", remedy)]
     if _overlays(view, record, instances):
         return []
     targets = _targets(record, instances)
     found = [lack for instance in targets for lack in _lacks_of_nics(view, instance, record.listen_address)]
     names = ", ".join(instance.name for instance in targets)
-    return found or [Lack("instance", f"A fixed address belongs to one overlay, but {names} have none in common.")]
+    return found or [
+        Lack(
+            "instance", f"To share a fixed address, {names} must be on the same overlay, but they have none in common."
+        )
+    ]
 
 
 def _is_bound(view: View, address: str, instances: Sequence[Expanded]) -> bool:
@@ -133,7 +137,10 @@ def _lacks_of_nics(view: View, instance: Expanded, address: str) -> Iterator[Lac
         overlay = view.get(NETWORKS, ports[0].network)
         assert overlay is not None
         command = shell_command(
-            "lxc network set", overlay.name, f"ipv{version}.address=auto", project=explicit_project(instance.project)
+            "lxd-node network set",
+            overlay.name,
+            f"ipv{version}.address=auto",
+            project=explicit_project(instance.project),
         )
         remedy = f"Run: {command}"
         yield Lack("instance", f'{instance.name} has no IPv{version} address on the overlay "{overlay.name}".', remedy)
@@ -146,11 +153,11 @@ def _attach_commands(view: View, instance: Expanded) -> Iterator[str]:
     overlay = overlays[0] if overlays else "overlay0"
     nic = min((name for name, device in instance.devices.items() if device.get("type") == "nic"), default="eth0")
     if not overlays:
-        yield shell_command("lxc network create", overlay, flags="--type=overlay", project=instance.project)
+        yield shell_command("lxd-node network create", overlay, flags="--type=overlay", project=instance.project)
     if nic in instance.record.devices:
-        yield shell_command("lxc config device remove", instance.name, nic, project=instance.project)
+        yield shell_command("lxd-node config device remove", instance.name, nic, project=instance.project)
     yield shell_command(
-        "lxc config device add", instance.name, nic, "nic", f"network={overlay}", project=instance.project
+        "lxd-node config device add", instance.name, nic, "nic", f"network={overlay}", project=instance.project
     )
 
 
@@ -183,7 +190,7 @@ def assign(tx: Tx, record: Forward, instances: Sequence[Expanded]) -> None:
             forwards.put(tx, holding_of(tx, address).network, new, ids.__getitem__)
             return
     raise AlreadyExists(
-        f"The address {address} already leads elsewhere. Choose another address, or delete its {service.type} on the "
+        f"The address {address} is already in use. Choose another address, or delete its {service.type} on the "
         f'network "{service.network.name}" first'
     )
 

@@ -114,9 +114,9 @@ def protect(tx: Tx, instance: Expanded, group: Sequence[Expanded], request: Prot
     lacks += prerequisites.of_instances(view, group)
     stack = stacks.name_of(instance.record) if request.for_stack else ""
     if request.for_stack and not stack:
-        raise Invalid(f'Instance "{instance.name}" is in no stack. Leave out "for_stack"')
+        raise Invalid(f'Instance "{instance.name}" is not part of a stack. Remove "for_stack" from the request')
     if request.ports and not request.address:
-        raise Invalid('The "ports" need an "address"')
+        raise Invalid('A request with "ports" must also have an "address"')
     peers = [other for other in group if stack and stacks.name_of(other.record) == stack and other.id != instance.id]
     targets = [instance, *peers]
     forward = address.wanted(address.parse(request.address), targets, request.ports, stack) if request.address else None

@@ -112,7 +112,7 @@ class FirstCopies:
             if coverage.target and coverage.state not in ("Unscheduled", "Excluded"):
                 self.summary.append(f"Backups:  {subject.schedule} to {coverage.target.name}")
             if coverage.target and coverage.state != "OK" and not lacks:
-                self.warnings.append(f'The backups of {subject.name} are not in order. See "lxd-node backup status"')
+                self.warnings.append(f'The backups of {subject.name} need attention. See "lxd-node backup status"')
             self.warnings += [f"Not in any backup: {data}" for data in subject.uncovered]
 
     async def _coverages(self, offsite: Offsite) -> list[Coverage]:
@@ -129,7 +129,7 @@ class FirstCopies:
         if shows_unbound:
             for instance in group:
                 phrases = bound_addresses.describe(view, instance, self._node.members)
-                self.summary += [f"Does not follow {instance.name}: {phrase}" for phrase in phrases]
+                self.summary += [f"Not kept when {instance.name} fails over: {phrase}" for phrase in phrases]
 
     def report(self) -> dict[str, list[str]]:
         """Return the operation's metadata, with each line once."""
@@ -146,6 +146,9 @@ def costs(status: FailoverStatus, threshold: int) -> list[str]:
     """Describe the price of a group's protection, given the status of one instance and the threshold in seconds."""
     lines = [f"A protected instance runs only with a quorum: it is killed after {threshold} seconds without one."]
     if status.standby:
-        lines.append(f"The replica takes the same space again, on {status.standby}.")
-        lines.append(f"It is updated every {status.replica_interval} seconds. A failover loses the writes since then.")
+        lines.append(f"The replica takes the same amount of disk space on {status.standby}.")
+        lines.append(
+            f"The replica is updated every {status.replica_interval} seconds. A failover loses the writes since the "
+            "last update."
+        )
     return lines

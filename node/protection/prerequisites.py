@@ -51,16 +51,16 @@ def of_cluster(view: View) -> list[Lack]:
     count = len(member_db.members(view)) if is_clustered else 1
     if not is_clustered:
         has_address = any(value_of(view, member.number, "core.https_address") for member in member_db.members(view))
-        first = "" if has_address else "lxc config set core.https_address=ADDRESS && "
-        lacks.append(Lack("members", "This server is not in a cluster.", f"Run: {first}lxc cluster enable NAME"))
+        first = "" if has_address else "lxd-node config set core.https_address=ADDRESS && "
+        lacks.append(Lack("members", "This server is not in a cluster.", f"Run: {first}lxd-node cluster enable NAME"))
     if count < _MIN_MEMBERS:
         remedy = (
-            f"Add {_MIN_MEMBERS - count} more, each with: lxc cluster add NAME, and on the new server: "
+            f"Add {_MIN_MEMBERS - count} more, each with: lxd-node cluster add NAME, and on the new server: "
             "lxd-node cluster join TOKEN"
         )
         lacks.append(Lack("members", "Failover needs three members, of which one can be a witness.", remedy))
     if not failover_policy.threshold(view):
-        remedy = f"Run: lxc config set {HEALING_THRESHOLD}={RECOMMENDED_HEALING_THRESHOLD}"
+        remedy = f"Run: lxd-node config set {HEALING_THRESHOLD}={RECOMMENDED_HEALING_THRESHOLD}"
         lacks.append(Lack("threshold", "Failover is switched off for the cluster.", remedy))
     return lacks
 
@@ -69,7 +69,7 @@ def of_pools(view: View, project: str, names: Iterable[str]) -> list[Lack]:
     """Return a `Lack` for each named pool that `project` may use, but whose data cannot fail over."""
     pools = _pools(view, project)
     fit = _first_fit(pools)
-    advice = f'Use the pool "{fit}" instead.' if fit else "That needs a pool on btrfs, ZFS or Ceph."
+    advice = f'Use the pool "{fit}" instead.' if fit else "Failover needs a pool on btrfs, ZFS or Ceph."
     unfit = (name for name in sorted(set(names)) if not pools.get(name, True))
     return [Lack("pool", f'The pool "{name}" cannot be replicated. {advice}') for name in unfit]
 
@@ -106,7 +106,7 @@ def of_instances(view: View, group: Sequence[Expanded]) -> list[Lack]:
         if not unfit and (reason := failover_policy.obstacle(view, instance)):
             lacks.append(Lack("instance", f"{instance.name} cannot fail over, because {reason}."))
     if suggested and not fit:
-        lacks.insert(0, Lack("pool", "No storage pool can be replicated.", "Run: lxc storage create POOL btrfs"))
+        lacks.insert(0, Lack("pool", "No storage pool can be replicated.", "Run: lxd-node storage create POOL btrfs"))
     return lacks
 
 
@@ -114,14 +114,16 @@ def _move_commands(instance: Expanded, device: str, pool: str) -> Iterator[str]:
     """Yield the commands that bring the data of an instance's disk device into a pool."""
     disk = instance.devices[device]
     if not disk.get("source"):
-        yield shell_command("lxc move", instance.name, storage=pool, project=instance.project)
+        yield shell_command("lxd-node move", instance.name, storage=pool, project=instance.project)
         return
     volume = disk["source"].removeprefix("custom/").partition("/")[0]
     verb = "set" if device in instance.record.devices else "override"
     yield shell_command(
-        "lxc storage volume copy", f"{disk['pool']}/{volume}", f"{pool}/{volume}", project=instance.project
+        "lxd-node storage volume copy", f"{disk['pool']}/{volume}", f"{pool}/{volume}", project=instance.project
     )
-    yield shell_command("lxc config device " + verb, instance.name, device, f"pool={pool}", project=instance.project)
+    yield shell_command(
+        "lxd-node config device " + verb, instance.name, device, f"pool={pool}", project=instance.project
+    )
 
 
 def while_stopped(instances: Sequence[Expanded], commands: Iterable[str]) -> str:
@@ -148,7 +150,7 @@ def of_backups(view: View, project: str, group: Sequence[Expanded] = ()) -> list
     inherited = coverage.inherited_schedule(view, project)
     scheduled = [is_scheduled(view, instance) for instance in group] or [bool(inherited) and not is_never(inherited)]
     if not all(scheduled) and not restrictions.allows(view, project, restrictions.BACKUPS):
-        command = shell_command("lxc project set", project, f"{restrictions.BACKUPS}=allow")
+        command = shell_command("lxd-node project set", project, f"{restrictions.BACKUPS}=allow")
         remedy = f"As an administrator, run: {command}"
         lacks.append(Lack("project", "This project may not schedule backups, so none are made.", remedy))
     if is_paused(view):

@@ -163,7 +163,8 @@ class ResourceReconciler(ABC, Generic[D]):
         """
         if await self._node.store.barrier() is not None:
             raise Unavailable(
-                f"cannot confirm with the cluster that the {self._resource_type.kind} must still be removed"
+                f"the {self._resource_type.kind} is not removed from this member yet, because the cluster has not "
+                "confirmed the deletion"
             )
         record = self._node.store.view().get(self._resource_type.table, id)
         return record is not None and str(self._node.member) in record.parts

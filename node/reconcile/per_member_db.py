@@ -66,8 +66,8 @@ def begin(resource_type: ResourceType[D], tx: Tx, fresh: D, local_member: int) -
     own = resource_type.keys.member_keys(config)
     if own and (len(present) > 1 or is_witness(tx, local_member)):
         raise Invalid(
-            f"Config key '{min(own)}' is node-specific: define it for each member (--target MEMBER), then create it "
-            "without these keys"
+            f"Config key '{min(own)}' is node-specific: define it for each member (--target MEMBER), then repeat this "
+            "command without the node-specific keys"
         )
     id = tx.find(resource_type.kind, fresh.name, fresh.name_scope)
     parts = {str(number): MemberState() for number in participating_member_ids(tx, fresh)}

@@ -209,5 +209,8 @@ def _advance_cursor(tx: Tx, before: Expanded, now: float) -> None:
     """Mark all scheduled snapshots up to `now` as done. After a long outage, one snapshot replaces all missed ones."""
     instance = expand(tx, before.id)
     if (instance.record.member, instance.status.schedule) != (before.record.member, before.status.schedule):
-        raise NodeError(f'Cannot take the scheduled snapshot of "{instance.name}": its member or schedule has changed')
+        raise NodeError(
+            f'Cannot take the scheduled snapshot of "{instance.name}": the instance has just moved, or its schedule '
+            "has changed"
+        )
     _put_cursor(tx, instance, before.config["snapshots.schedule"], now)

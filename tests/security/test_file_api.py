@@ -210,5 +210,5 @@ def test_pull_from_proc_sys_is_rejected_with_reason(guest: Guest, path: str) -> 
     guest.power("start")
     assert guest.run("touch /root/mounted; mount --bind /proc/sys/kernel/hostname /root/mounted")[0] == 0
     status, _, body = guest.server.request("GET", f"{guest.url}/files?path={path}")
-    assert status == 403 and b"lxc exec" in body
+    assert status == 403 and b"lxd-node exec" in body
     assert guest.server.request("GET", f"{guest.url}/files?path=/proc/sys/vm/drop_caches")[0] == 403

@@ -81,7 +81,7 @@ def _on_overlay(context: DeviceContext, nic: Device) -> Nic:
     with namespace.entered():
         bridge = netlink.host_interfaces().get(layout.BRIDGE)
     if bridge is None:
-        raise DriverError(f"The network of nic '{context.name}' is not running here. Run: lxd-node doctor")
+        raise DriverError(f"The network of nic '{context.name}' is not running on this member. Run: lxd-node doctor")
     return Nic(
         name=nic.get("name") or context.volatile["name"],
         host_name=f"veth{secrets.token_hex(4)}",

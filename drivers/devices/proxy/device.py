@@ -118,7 +118,7 @@ def _check_keep_source(device: Device, listen: Address, connect: Address) -> Non
         raise ValueError("keep_source needs tcp on both sides, or udp on both sides. Use proxy_protocol instead")
     if not ip_address(connect.host or "::").is_unspecified:
         raise ValueError(
-            f"keep_source leads to the instance's own address. Set connect={connect.protocol}:0.0.0.0:PORT"
+            f"keep_source can only forward to the instance's own address. Set connect={connect.protocol}:0.0.0.0:PORT"
         )
     address = ip_address(listen.host or "::")
     if not address.is_unspecified and (not _is_routable(address) or address.version not in versions):

@@ -114,7 +114,9 @@ def read_listing(server: str, open_file: Callable[[str], Readable]) -> Listing:
     entries = (msgspec.convert(entry, _Entry) for entry in _values(open_file("streams/v1/index.json"), "index"))
     paths = dict.fromkeys(entry.path for entry in entries if entry.datatype == "image-downloads" and entry.products)
     if len(paths) > _MAX_LISTS or any(len(path) > _MAX_ENTRY_SIZE for path in paths):
-        raise ValueError(f"it names more than {_MAX_LISTS} lists, or one with a path that is too long")
+        raise ValueError(
+            f"the server's index names more than {_MAX_LISTS} image lists, or a list whose path is too long"
+        )
     collector = _Collector(server)
     for path in paths:
         for product in _values(open_file(path), "products"):

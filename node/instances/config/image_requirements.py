@@ -67,7 +67,7 @@ def check_drives(name: str, config: Mapping[str, str], devices: Devices) -> None
     ):
         if is_needed and not _has_drive(kind, devices):
             command = shell_command(
-                "lxc config device add", name, _free_name(kind, devices), "disk", f"source={kind}:config"
+                "lxd-node config device add", name, _free_name(kind, devices), "disk", f"source={kind}:config"
             )
             raise Invalid(f"This virtual machine image requires {article} {kind}:config disk be added. Run: {command}")
 

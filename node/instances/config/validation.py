@@ -143,7 +143,7 @@ def check_volatile(given: Config, old: Config) -> None:
     """Raise Invalid if an update gives a known `volatile.*` key an invalid value."""
     changed = {key: value for key, value in given.items() if old.get(key) != value}
     if UNFINISHED_RESTORE in changed:  # It would also prevent the backups of the other instances of its group.
-        raise Invalid(f"Only a restore sets {UNFINISHED_RESTORE}. A client can only unset it")
+        raise Invalid(f"Cannot set {UNFINISHED_RESTORE}: this key marks an unfinished restore, and can only be unset")
     try:
         INSTANCE_KEYS.validate(INSTANCE_KEYS.known(changed))
     except ValueError as error:
@@ -352,4 +352,4 @@ def check_root_disk(old: Instance, devices: Mapping[str, Mapping[str, str]]) -> 
         return
     if not pools[0]:
         raise Invalid(_NO_POOL.format(root_disk(devices)[0]))
-    raise Invalid(f'Cannot update root disk device pool name to "{pools[0]}": use "lxc move --storage" instead')
+    raise Invalid(f'Cannot update root disk device pool name to "{pools[0]}": use "lxd-node move --storage" instead')

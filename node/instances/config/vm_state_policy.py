@@ -16,7 +16,7 @@ _HANDOVER_SECONDS = 10
 def save_obstacle(config: Mapping[str, str], devices: Devices) -> str:
     """Return a sentence about why QEMU cannot save a virtual machine's state, or "" if it can."""
     if not is_true(config.get(STATEFUL)):
-        return f"It requires {STATEFUL} to be set to true"
+        return f"The virtual machine requires {STATEFUL} to be set to true"
     for name, device in devices.items():
         if is_share(device) or device.get("io.bus") == "nvme":
             kind = "a shared directory" if is_share(device) else "an NVMe disk"

@@ -84,7 +84,10 @@ class Shifter:
                 twice.
         """
         if await self._node.store.barrier() is not None:
-            raise Unavailable("The UID/GID ownership of the files must be shifted first, which requires cluster quorum")
+            raise Unavailable(
+                "The UID/GID ownership of the files must be shifted first, which requires cluster quorum. Start the "
+                "other members"
+            )
         old = await self.current_idmap(id, path, recorded())
         if old != new:
             for before, after in ((old, ()), ((), new)):
@@ -281,11 +284,15 @@ class VolumeShifter:
     def _check_unused(self, instance: str, id: str, volume: Volume) -> None:
         for other, name in self._instances_using(id).items():
             if other != instance:
-                hint = "" if volume.is_mapped else f". To share it, set {SHIFTED}=true on it while both are stopped"
+                hint = (
+                    ""
+                    if volume.is_mapped
+                    else f". To share the volume, set {SHIFTED}=true on it while both containers are stopped"
+                )
                 raise DriverError(
-                    f'Idmaps of container "{name}" and storage volume "{volume.name}" are not identical: it serves '
-                    f"containers of one id map at a time. Stop {name} first, or give both the same "
-                    f"security.privileged, security.idmap.* and raw.idmap{hint}"
+                    f'Idmaps of container "{name}" and storage volume "{volume.name}" are not identical: containers '
+                    f"with different ID maps cannot use the volume at the same time. Stop {name} first, or give both "
+                    f"containers the same security.privileged, security.idmap.* and raw.idmap{hint}"
                 )
 
     async def recover(self) -> None:

@@ -134,8 +134,9 @@ class LeaseHolder:
             if not self.is_held:  # Checked again, because the fence may have passed just before the registration.
                 self._refused.add(id)
                 raise NoLease(
-                    f'Cannot start instance "{instance.name}": it has failover enabled, and this member has no lease '
-                    f"({self.error or 'the cluster has not responded'})"
+                    f'Cannot start instance "{instance.name}": it is protected, and the cluster has not confirmed '
+                    f'that this member may run it ({self.error or "the cluster has not responded"}). See "lxd-node '
+                    'cluster status"'
                 )
             if not is_arriving and not self._is_local(id):
                 raise NodeError(f'Instance "{instance.name}" has failed over to another member. Repeat the command')
@@ -215,7 +216,7 @@ class LeaseHolder:
                 self._set_error(self._node.store.exclusion_reason or "this member cannot reach a quorum")
             except Exception as error:  # Never crash the daemon.
                 if is_internal_error(error) and error_message(error) != self.error:
-                    logger.error("failed to renew the lease", exc_info=error)
+                    logger.error("failed to renew this member's permission to run protected instances", exc_info=error)
                 self._set_error(error_message(error))
             self._node.members.lacks_lease = delay < math.inf and now() - self._renewed_at > SILENT_AFTER
             stepped, self._stepped = self._stepped, trio.Event()
@@ -296,7 +297,7 @@ class LeaseHolder:
                 self._watchdog_error = f"{WATCHDOG_DEVICE} is not used: {error}"
                 await self.fence.start("")
         if (running := self.fence.running()) is None:
-            raise DriverError("The fence process has exited")
+            raise DriverError("The helper process that keeps protected instances from running twice has exited")
         return running.timeout
 
     async def _renew(self, started: float) -> bool:
@@ -334,14 +335,16 @@ class LeaseHolder:
             await self.fence.set_deadline(started + lease.duration)
         self._token = ""
         await self._node.watermark.advance()
-        await self._transact(write, "acquire the lease for protected instances")
+        await self._transact(write, "allow this member to run protected instances")
         self._token = lease.token
         await self._renew(started)
         self.on_held()
 
     async def _release(self) -> None:
         self._token = ""
-        await self._transact(partial(_delete, member=self._node.member), "release the lease for protected instances")
+        await self._transact(
+            partial(_delete, member=self._node.member), "record that this member runs no protected instances"
+        )
         self.fence.stop()
 
     async def _transact(self, func: Callable[[Tx], None], request: str) -> None:
@@ -368,5 +371,5 @@ class LeaseHolder:
 
 def _delete(tx: Tx, member: int) -> None:
     if has_leased_addresses(tx, member):  # A claim whose outcome was unknown has committed.
-        raise NodeError("The lease is still needed for a fixed address")
+        raise NodeError("This member must stay registered for failover, because it still has a fixed address")
     tx.delete(LEASES, str(member))

@@ -340,7 +340,9 @@ class Lifecycle:
         """Raise Unavailable if this host has stopped an instance for its own shutdown, and may still hand it over."""
         view = self._node.store.view()
         if self._node.shutdown.is_set() and is_protected(view, id) and _is_due_to_run(expand(view, id)):
-            raise Unavailable("The instance's host is shutting down. Repeat the command when the instance runs again")
+            raise Unavailable(
+                "The instance's host is shutting down. Repeat the command when the instance is running again"
+            )
 
     async def _stop(self, id: str, timeout: int, force: bool, stateful: bool) -> None:
         if force and await self._abort_start(id):
@@ -617,7 +619,10 @@ class Lifecycle:
                 logger.info("instance has rebooted", instance=name)
                 return
             except NoLease:
-                logger.warning("instance has rebooted, and waits for this member's lease", instance=name)
+                logger.warning(
+                    "protected instance has rebooted, and starts when the cluster confirms that this member may run it",
+                    instance=name,
+                )
                 await self._reports.report(id, STOPPED, "instance-shutdown", power="RUNNING")
                 return
             except Exception as error:  # Never crash the daemon.

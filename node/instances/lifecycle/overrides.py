@@ -62,7 +62,10 @@ def with_device_keys(view: View, project: str, profiles: list[str], devices: Dev
     merged = {name: without_empty(expanded.get(name, {}) | given) for name, given in keys.items()}
     for name, device in merged.items():
         if "type" not in device:
-            raise Invalid(f'Cannot override device "{name}": it is not in the backup or its profiles. Give its type')
+            raise Invalid(
+                f'Cannot override device "{name}": it is not in the backup or its profiles. To add it as a new '
+                "device, give its type"
+            )
     return devices | merged
 
 

@@ -142,7 +142,10 @@ class Undelete:
                 result.warnings += _volume_warnings(tx, request, contents, result)
                 result.warnings += validation.missing_networks(tx, request.project, expand(tx, request.id).devices)
             elif request.without_config or request.without_devices or request.without_profiles:
-                raise Invalid("Keys, devices and profiles can be left out only when an instance is restored")
+                raise Invalid(
+                    "Only an instance can be restored without some of its keys, devices or profiles. Remove these "
+                    "options to restore a volume"
+                )
             else:
                 self._storage.volumes.reserve_from_trash(tx, request.project, request.id, request.name)
         except AlreadyExists as error:
@@ -220,9 +223,9 @@ class Undelete:
         for disk in _without_their_volumes(tx, id, contents):
             if disk.volume and disk.device in devices:
                 raise Invalid(
-                    f'Cannot restore instance "{entry.name}": its device "{disk.device}" would attach another volume '
-                    f'named "{disk.name}" than before. Rename that volume, or leave the device out with '
-                    f"--without-device {quote_word(disk.device)}"
+                    f'Cannot restore instance "{entry.name}": its device "{disk.device}" would attach the wrong data, '
+                    f'because a different volume now has the name "{disk.name}". Rename that volume, or leave the '
+                    f"device out with --without-device {quote_word(disk.device)}"
                 )
         kept = {"last_used_at": status.last_used_at, "stateful": status.stateful}
         tx.put(STATUS, id, msgspec.structs.replace(expand(tx, id).status, **kept))
@@ -262,7 +265,7 @@ def _identity_warnings(instance: Expanded, contents: Contents) -> Iterator[str]:
     """Say so if a pending copy loses settings that the user of its original had made."""
     saved = contents.instance
     if saved and (lost := identity.lost_traits(saved, instance.record)):
-        yield f"The instance is restored as a copy, which does not get back its {', '.join(lost)}"
+        yield f"The instance is restored as a copy, so it does not get back its {', '.join(lost)}"
 
 
 def _alias_warnings(tx: Tx, id: str) -> Iterator[str]:

@@ -44,7 +44,7 @@ def build_lxc_config(
     try:
         check_environment(instance.config)  # An import can bring any key, and liblxc's error would quote the value.
     except InvalidKey as error:
-        raise InvalidSetting(f"{error}. Unset it") from None
+        raise InvalidSetting(f"{error}. Unset the key") from None
     intercepted = interceptions(instance.config)
     return Configuration(
         name=instance.qualified_name,

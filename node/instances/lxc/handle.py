@@ -113,7 +113,8 @@ class ContainerHandle(InstanceHandle):
     async def charge_memory(self, pid: int) -> None:
         if self.is_frozen and self.running.groups.freezes_charged:
             raise DriverError(
-                "the transfer must run within limits.memory, but the container is frozen. Resume it first"
+                "the file transfer must run within the container's limits.memory, but the container is frozen. Resume "
+                "the container first"
             )
         if process := Process.open(pid):
             await run_blocking(self.id, self.running.groups.charge_memory, process)

@@ -178,8 +178,11 @@ def _check_joined(tx: Tx, group: PlacementGroup, ids: list[str]) -> None:
     for member in new:
         if reason := refusal(group, others, member):
             if not is_clustered(tx.peek):
-                raise Invalid(f"This server {reason}. Set rigor=permissive")
-            raise Invalid(f"Member {name_of(tx, member)} {reason}. Use another member, or set rigor=permissive")
+                raise Invalid(f"This server {reason}. Set rigor=permissive on the placement group")
+            raise Invalid(
+                f"Member {name_of(tx, member)} {reason}. Use another member, or set rigor=permissive on the placement "
+                "group"
+            )
         others[member] += 1
 
 

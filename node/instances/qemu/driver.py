@@ -185,7 +185,10 @@ class QemuDriver:
     async def _boot(self, instance: Expanded, live: VmHandle, spec: StartSpec, launcher: Launcher) -> None:
         """Complete the hardware of a paused machine, and let the guest run unless it is held."""
         if spec.permit and not spec.permit.exists():
-            raise DriverError(f"Cannot start {instance.name}: this member's lease has expired")
+            raise DriverError(
+                f"Cannot start {instance.name}: it is protected, and this member has lost contact with the cluster. "
+                'See "lxd-node cluster status"'
+            )
         await self._nursery.start(live.console.run)
         await hardware.set_cpus(live.machine, live.layout.cpus)
         await self._devices.attach_all(instance, live, launcher)
@@ -257,7 +260,12 @@ class QemuDriver:
                     await hardware.set_cpus(live.machine, settings.cpu_count(instance.config, self._cgroups))
                 return instance
             except DriverError as error:
-                logger.warning("limit waits for the next start", instance=live.machine.name, key=key, error=str(error))
+                logger.warning(
+                    "new limit takes effect only at the next start",
+                    instance=live.machine.name,
+                    key=key,
+                    error=str(error),
+                )
                 live.refused[key] = wanted
         return replace(instance, config=without_empty(instance.config | {key: live.applied.get(key, "")}))
 

@@ -111,10 +111,14 @@ class VmHandle(InstanceHandle):
         )
 
     def host_ids(self, user: int, group: int) -> tuple[int, int]:
-        raise DriverError("The users of a virtual machine have no IDs on the host")
+        raise DriverError(
+            "Cannot map a user of a virtual machine to a user on the host. This works only for containers"
+        )
 
     async def charge_memory(self, pid: int) -> None:
-        raise DriverError("No process of the host can use a virtual machine's memory")
+        raise DriverError(
+            "Cannot count a host process against the memory limit of a virtual machine. This works only for containers"
+        )
 
     async def environment(self, config: Mapping[str, str], requested: Mapping[str, str]) -> dict[str, str]:
         prefix = "environment."

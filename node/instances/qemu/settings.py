@@ -89,7 +89,7 @@ def uuid_of(config: Mapping[str, str], key: str) -> str:
     try:
         return str(uuid.UUID(config[key]))
     except ValueError:
-        raise Invalid(f"{key} is not a UUID. Set it to a new one") from None
+        raise Invalid(f"{key} is not a valid UUID. Set the key to a new UUID") from None
 
 
 def raw_arguments(config: Mapping[str, str]) -> list[str]:

@@ -59,13 +59,16 @@ def after_exit(facts: ExitFacts) -> tuple[Next, str]:
     if facts.phase is Phase.DISMISSED:
         return Next.STAY_STOPPED, "a client has stopped it"
     if facts.is_fenced:
-        return Next.AWAIT_FAILOVER, "it was fenced: this member's lease has expired, or it fails over"
+        return Next.AWAIT_FAILOVER, (
+            "it was stopped so that it cannot run twice: this member has lost contact with the cluster, or the "
+            "instance is failing over"
+        )
     if facts.pool_failure:
         return Next.AWAIT_FAILOVER, facts.pool_failure
     if facts.exit.kind == "reboot":
         return Next.REBOOT, facts.exit.describe()
     if facts.is_leaving:
-        return Next.AWAIT_MOVE, "it was being stopped for an evacuation or a handover"
+        return Next.AWAIT_MOVE, "it was being stopped for an evacuation or a failover"
     if facts.phase is Phase.STOP_REQUESTED:
         return Next.STAY_STOPPED, "it was asked to shut down"
     if wants_restart(facts.autorestart, is_protected=facts.is_protected, is_crash=is_crash, restarts=facts.restarts):

@@ -97,7 +97,7 @@ def new_session(
     if live is None or not live.running.alive:
         raise Invalid("Instance is not running")
     if live.is_frozen:
-        raise Invalid(with_remedy("Instance is frozen", 'Resume it with "lxc start" first'))
+        raise Invalid(with_remedy("Instance is frozen", 'Resume it with "lxd-node start" first'))
     if console_type in PROTOCOLS:
         return DisplaySession(live, console_type, force=force)
     return ConsoleSession(live, width, height, force=force)
@@ -112,7 +112,7 @@ async def read_log(runner: Runner, instance: Expanded) -> bytes:
     try:
         return await trio.to_thread.run_sync(console_log.read, runner.paths(instance.qualified_name).console)
     except FileNotFoundError:
-        raise NodeError(f"{instance.qualified_name} has no console log: it never ran") from None
+        raise NodeError(f"{instance.qualified_name} has no console log yet. Start the instance to create one") from None
 
 
 async def read_output(runner: Runner, instance: Expanded, cursor: str, *, wait: bool) -> tuple[str, str]:
@@ -151,4 +151,4 @@ async def clear_log(runner: Runner, instance: Expanded) -> None:
     try:
         await trio.to_thread.run_sync(console_log.clear, runner.paths(instance.qualified_name).console)
     except FileNotFoundError:
-        raise NodeError(f"{instance.qualified_name} has no console log: it never ran") from None
+        raise NodeError(f"{instance.qualified_name} has no console log yet. Start the instance to create one") from None

@@ -92,7 +92,7 @@ class ExecSession:
         if live is None or not live.running.alive:
             raise Invalid("Instance is not running")
         if live.is_frozen:
-            raise Invalid(with_remedy("Instance is frozen", 'Resume it with "lxc start" first'))
+            raise Invalid(with_remedy("Instance is frozen", 'Resume it with "lxd-node start" first'))
         self._live = live
 
     def sockets(self) -> OperationWebsockets:

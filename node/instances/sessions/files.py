@@ -60,7 +60,9 @@ async def write_to_memory(live: InstanceHandle, descriptor: int, chunks: AsyncIt
         return process.returncode
 
     if await run_until(write, live.running.wait_exited) != 0:
-        raise DriverError("The file is kept in memory, and the container has reached its limits.memory or has stopped")
+        raise DriverError(
+            "Cannot write the file to a tmpfs, because the container has reached its limits.memory or has stopped"
+        )
 
 
 @asynccontextmanager

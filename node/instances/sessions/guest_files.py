@@ -48,7 +48,7 @@ class GuestFile:
                 if not (data := await client.read(handle, len(content))):
                     return status, bytes(content)
                 content += data
-            raise OSError(errno.EFBIG, "It is much larger than its reported size. Use lxc exec")
+            raise OSError(errno.EFBIG, 'The file is much larger than its reported size. Read it with "lxd-node exec"')
 
     async def entries(self, limit: int) -> tuple[list[ListedFile], int]:
         """List the directory at this path in the guest, in the same way as `Root.entries`."""

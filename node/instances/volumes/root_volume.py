@@ -180,7 +180,10 @@ class RootVolumes:
             yield
             return
         if self.has_pending_rename(instance.id):  # An instance has only one volume intent record.
-            raise NodeError("A previous rename was interrupted. Start or rename the instance to roll it back")
+            raise NodeError(
+                "A previous rename of the instance was interrupted. Start or rename the instance to roll that rename "
+                "back"
+            )
         await self._node.local_state.put(
             VOLUMES, instance.id, VolumeIntent("resize", instance.record.pool, instance.qualified_name)
         )

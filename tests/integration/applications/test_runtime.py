@@ -363,7 +363,7 @@ def test_volumes_are_filled_and_mounted_through_symlinks(server: Daemon, registr
     assert run_in(server, "filled", "cat /not/yet/v2/page") == "page"
     server.lxc("config", "device", "remove", "filled", "late", "logs")
     run_in(server, "filled", "test ! -e /late/v2; test ! -e /app/v2/logs/line")
-    with pytest.raises(ApiError, match="may not put a disk"):
+    with pytest.raises(ApiError, match="no disk may be mounted"):
         server.patch("/1.0/instances/filled", {"devices": {"kernel": volume("code", "/kernel")}})
 
 

@@ -94,7 +94,9 @@ def test_launch_protects_and_aliases_follow_their_nic(cluster: Cluster, cluster_
     assert api.get("/1.0/instances/public/protection")["addresses"][0]["targets"] == ["8073/tcp to public"]
     assert "tcp-8073" not in api.get("/1.0/instances/public")["devices"]
     failed = api.command(*command, "second", "--protect", "--address=10.94.0.140", check=False)
-    assert b"already leads elsewhere" in failed.stderr and "/1.0/instances/second" not in api.get("/1.0/instances")
+    assert b"is already in use. Choose another address" in failed.stderr and "/1.0/instances/second" not in api.get(
+        "/1.0/instances"
+    )
     api.command("unprotect", "public", "--delete-address")
     api.lxc("delete", "--force", "public")
     api.command(*command, "named", "--target=m2")

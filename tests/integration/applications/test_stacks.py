@@ -55,7 +55,7 @@ def test_stack_is_moved_and_evacuated_as_a_whole(cluster: Cluster) -> None:
     assert api.lxc("list", "stack.name=crm", "--format=csv", "--columns=n").stdout.split() == [b"crm-a", b"crm-b"]
     assert not api.lxc("list", "stack.name=other", "--format=csv").stdout
     other = next(member.name for member in cluster.members if member.name != first)
-    with pytest.raises(ApiError, match=f"a stack runs on one member, and this one is on {first}"):
+    with pytest.raises(ApiError, match=f"run on one member, and this stack is on {first}"):
         create(api, "crm-c", "crm", f"target={other}")
     refused = api.lxc("move", "crm-a", "--target", other, check=False)
     assert f'run "lxd-node move crm-a --target {other}"' in refused.stderr.decode()
@@ -123,7 +123,7 @@ def test_joining_or_leaving_needs_the_right_to_edit_the_whole_stack(cluster: Clu
     for name, stack in (("spy", "hr"), ("hr-web", "")):
         with pytest.raises(ApiError, match='joining or leaving the stack "hr" needs can_edit on each'):
             set_stack(name, stack)
-    with pytest.raises(ApiError, match="Only a restore sets"):  # This key would stop the backups of the whole stack.
+    with pytest.raises(ApiError, match="can only be unset"):  # This key would stop the backups of the whole stack.
         client.call(api, "PATCH", "/1.0/instances/hr-web", {"config": {"volatile.unfinished_restore": "x"}})
     allow("hr-db")
     set_stack("spy", "hr")

@@ -199,7 +199,7 @@ def test_recommended_server_becomes_a_cluster_whose_members_choose_their_disks(d
             first.lxc("storage", "create", "other", "dir")
             first.lxc("init", "--empty", "web")
             missing = first.command("protect", "web", check=False).stderr.decode()
-            for command in ("lxc cluster enable", "lxc cluster add", "healing_threshold=30"):
+            for command in ("lxd-node cluster enable", "lxd-node cluster add", "healing_threshold=30"):
                 assert command in missing
             first.lxc("config", "set", f"core.https_address={first.address}", "cluster.healing_threshold=600")
             first.lxc("cluster", "enable", "m1")

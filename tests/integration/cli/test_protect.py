@@ -99,7 +99,7 @@ def test_instance_of_a_new_project_is_protected_at_once_or_not_at_all(cluster: C
         assert len(api.get("/1.0/offsite-backups?project=shop")) == 1
     within(30, "the address answers", lambda: fetch(neighbor.host, "10.94.0.121") == "page")
     api.lxc("init", "bb", "other", scope)
-    assert "already leads elsewhere" in refusal(api, "other", scope, "--address=10.94.0.121")
+    assert "is already in use. Choose another address" in refusal(api, "other", scope, "--address=10.94.0.121")
 
 
 @pytest.mark.release
@@ -124,7 +124,7 @@ def test_restricted_user_protects_a_group_from_a_remote(cluster: Cluster, tmp_pa
     user.lxc(api, "remote", "add", "corp", api.address, "--accept-certificate", "--project=team")
 
     output = run("protect", "corp:back")
-    assert "Protected back, front" in output and "lxc project set team restricted.backups=allow" in output
+    assert "Protected back, front" in output and "lxd-node project set team restricted.backups=allow" in output
     assert not api.get("/1.0/offsite-backups?project=team")
     assert "a fixed address on a network of the default project" in run("protect", "corp:back", "--address=10.94.0.123")
 

@@ -239,7 +239,7 @@ def test_stateful_stop_keeps_the_processes(members: Members) -> None:
 @pytest.mark.release
 def test_failed_stateful_stop_is_reported(members: Members) -> None:
     members.create("c", config={"security.syscalls.intercept.mknod": "true", "boot.host_shutdown_timeout": "0"})
-    with pytest.raises(ApiError, match="It was shut down, because CRIU"):
+    with pytest.raises(ApiError, match="The instance was shut down, because CRIU"):
         members.change("evacuate", mode="stateful-stop")
     assert members.states() == {"c": (True, "Stopped")}
     members.change("restore")

@@ -587,7 +587,7 @@ def test_protection_is_refused_with_the_reason(cluster: Cluster, web: Daemon) ->
     web.lxc("storage", "volume", "create", "default", "data", "--target", "m1")
     disk = {"data": {"type": "disk", "pool": "default", "source": "data", "path": "/data"}}
     web.patch(URL, {"devices": disk})
-    with pytest.raises(ApiError, match=f'it fails over together with instance "{NAME}"'):
+    with pytest.raises(ApiError, match=f'volume fails over together with instance "{NAME}"'):
         web.post("/1.0/instances?target=m1", new | {"config": {}, "devices": disk})
     check_unusable_standby(web)
     with pytest.raises(ApiError, match="must be 0, or at least 5 seconds"):
@@ -673,7 +673,7 @@ def test_without_quorum_only_protected_containers_stop(cluster: Cluster, web: Da
     try:
         within(30, "it is fenced", lambda: owner.get(f"{URL}/state")["status"] == "Stopped")
         assert owner.get("/1.0/instances/plain/state")["status"] == "Running"
-        with pytest.raises(ApiError, match=r"this member has no lease \(this member cannot reach a quorum\)"):
+        with pytest.raises(ApiError, match=r"this member may run it \(this member cannot reach a quorum\)"):
             owner.put(f"{URL}/state", {"action": "start"})
     finally:
         for other in cluster.members[1:]:

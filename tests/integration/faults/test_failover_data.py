@@ -199,7 +199,7 @@ def test_data_in_the_way_on_the_standby_ends_the_protection(cluster: Cluster, se
     try:
         service.command("replicate")
         service.wait_for_status(
-            "Unprotected", f"its standby m2 has other data in the place of default/custom/{PROJECT}_data"
+            "Unprotected", f"its standby m2 already has other data at default/custom/{PROJECT}_data"
         )
     finally:
         orphan.rmdir()
@@ -319,7 +319,7 @@ def test_terminated_daemon_is_fenced_and_awaited(cluster: Cluster, service: Serv
     service.wait_for_status("Unprotected", "stopped on purpose, and the replica lacks the latest writes")
     assert not failover.running_copies(f"{PROJECT}_{NAME}")
     assert scrape(cluster.leader()).value("lxd_node_failover_down", name=NAME) == 1
-    with pytest.raises(ApiError, match="m1 is offline. To accept a loss"):
+    with pytest.raises(ApiError, match="m1 is offline. To accept the loss"):
         service.api.post(url("/failover"), {})
     configure(service.api, threshold=failover.PATIENT)
     cluster[1].start().wait_ready()
@@ -436,7 +436,7 @@ def test_chosen_copy_is_not_started_if_the_host_returns_before_its_fence(cluster
         within(30, "copies are offered", lambda: service.status()["copies"])
         body = {"accept_loss": True, "copy": copy["name"]}
         within(30, "the request", lambda: api.request("POST", url("/failover"), body)[0] == 202)
-        with pytest.raises(ApiError, match="is being started"):
+        with pytest.raises(ApiError, match="a forced failover is starting"):
             api.delete(f"/1.0/diverged-data/{copy['name']}?project={PROJECT}")
         service.writer.wait_for_rows("m2")
     finally:
@@ -457,7 +457,7 @@ def test_host_that_boots_late_after_a_power_cut_is_awaited(cluster: Cluster, ser
         failover.power_off(member)
     for member in cluster.members[1:]:
         member.start()
-    service.wait_for_status("Unprotected", "it may still be booting")
+    service.wait_for_status("Unprotected", "its member may still be booting")
     configure(service.api, threshold=failover.PATIENT)
     cluster[1].start().wait_ready()
     assert not service.missing_on("m1")

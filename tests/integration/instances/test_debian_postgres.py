@@ -79,7 +79,7 @@ def test_guest_that_criu_cannot_checkpoint_keeps_running(cluster: Cluster, bank:
         bank.boot()
     with bank.under_load():
         moved = bank.transaction_count()
-    with pytest.raises(AssertionError, match="CRIU cannot checkpoint it.*lxc stop bank"):
+    with pytest.raises(AssertionError, match="CRIU cannot checkpoint it.*lxd-node stop bank"):
         cluster[2].lxc("move", "bank", "--target", "m2", timeout=300)
     assert cluster[2].get("/1.0/containers/bank")["location"] == "m1"
     bank.check(moved)

@@ -80,7 +80,7 @@ def test_new_container_hides_logs_of_deleted_namesake(server: Daemon, container:
     assert (server.directory / "logs" / "again" / "lxc.conf").exists()
     server.post("/1.0/containers", wanted)
     assert server.get("/1.0/containers/again/logs") == []
-    with pytest.raises(ApiError, match="it never ran"):
+    with pytest.raises(ApiError, match="has no console log yet"):
         server.get("/1.0/containers/again/console")
     server.lxc("delete", "again")
 

@@ -478,7 +478,9 @@ def test_volume_that_cannot_move_is_named(cluster: Cluster, api: Daemon) -> None
 
     api.lxc("config", "set", "other", "cluster.evacuate=stop")
     assert [row["action"] for row in api.get(f"{M1}/evacuation")["instances"]] == ["none", "stop"]
-    with pytest.raises(ApiError, match='"stuck" in project "default": It is stopped until.* with "other", which stays'):
+    with pytest.raises(
+        ApiError, match='"stuck" in project "default": The instance was not moved.* with "other", which stays'
+    ):
         api.post(f"{M1}/state", {"action": "evacuate"})
     api.post(f"{M1}/state", {"action": "restore"})
     assert (guest.check(), guest.boots) == ("m1", 2)
@@ -547,7 +549,7 @@ def test_volume_that_gets_the_name_during_a_move_is_not_attached(cluster: Cluste
         within(60, "the move is about to commit", flag.read_text)
         api.delete(f"{PLAIN}/cache?target=m2")
         api.post(f"{PLAIN}/payroll?target=m2", {"name": "cache"})
-    assert "which was not planned when the move began" in result_of(api, move)["err"]
+    assert "so that it would use a different volume" in result_of(api, move)["err"]
     assert guest.check() == "m1"
 
 

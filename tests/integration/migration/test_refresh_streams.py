@@ -139,7 +139,7 @@ def test_rejected_streams_are_replaced_by_rsync(pair: Pair) -> None:
     back = ("copy", "--refresh", "copy", "web", "--target", "m1", "--storage", "main")
 
     if pair.way == "member":  # Another server cannot be asked again within one refresh.
-        assert b"Refresh again" in pair.source.lxc(*back, check=False).stderr
+        assert b"Repeat the refresh" in pair.source.lxc(*back, check=False).stderr
     pair.source.lxc(*back)
 
     assert journal.with_name("saved").read_bytes() == journal.read_bytes()

@@ -157,8 +157,8 @@ def test_restored_instance_never_gets_another_volume_unnoticed(api: Daemon) -> N
     api.put("/1.0/profiles/data", {"devices": {"c": disks["a"] | {"source": "c", "path": "/c"}}})
     for name in "abc":
         api.post(f"{VOLUMES}?target=m1", {"name": name})
-    assert '"a" would attach another volume' in refusal(api, "restore web")
-    assert '"b" would attach another volume' in refusal(api, "restore web --without-device a")
+    assert '"a" would attach the wrong data' in refusal(api, "restore web")
+    assert '"b" would attach the wrong data' in refusal(api, "restore web --without-device a")
     api.post(f"{VOLUMES}/b?target=m1", {"name": "unrelated"})
     output = trash(api, "restore web --without-device a")
     assert '"b" attached is now on m2' in output
@@ -185,7 +185,7 @@ def test_service_returns_outside_a_stack_that_has_moved(api: Daemon) -> None:
         create(api, "default", name, target="m1", config={"stack.name": "shop"})
     api.lxc("delete", "db")
     api.command("move", "shop", "--target", "m2")
-    assert '"lxd-node move db --target m2" and "lxc config set db stack.name=shop"' in trash(api, "restore db")
+    assert '"lxd-node move db --target m2" and "lxd-node config set db stack.name=shop"' in trash(api, "restore db")
     api.command("move", "db", "--target", "m2")
     api.lxc("config", "set", "db", "stack.name=shop")
 
@@ -257,7 +257,7 @@ def test_restore_follows_renames_and_names_what_is_missing(api: Daemon) -> None:
     assert 'its profile "deleted" has been deleted' in refusal(api, f"restore {id}")
     assert "no such device" in refusal(api, f"restore {id} --without-device d")
     assert "Invalid instance name" in refusal(api, f"restore {id} a_b --without-profile deleted")
-    assert 'would attach another volume named "b"' in refusal(api, f"restore {id} --without-profile deleted")
+    assert 'a different volume now has the name "b"' in refusal(api, f"restore {id} --without-profile deleted")
     assert '"c" attached no longer exists' in trash(api, f"restore {id} --without-profile deleted --without-device b")
     restored = api.get("/1.0/instances/web")
     assert (restored["profiles"], restored["devices"]["a"]["source"]) == (["default", "base"], "a2")

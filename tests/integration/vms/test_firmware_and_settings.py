@@ -237,7 +237,7 @@ def test_both_types_share_a_profile(api: Daemon, fingerprint: str) -> None:
         ({"config": {"image.requirements.secureboot": "false", "security.secureboot": "true"}}, "incompatible"),
         ({"config": BIOS | {"raw.qemu": "-nonsense"}}, "-nonsense: invalid option"),
         ({"devices": {"d": {"type": "disk", "source": "/missing"}}}, "Missing source path"),
-        ({"devices": {"d": {"type": "disk", "source": "/dev/zero"}}}, "no disk image"),
+        ({"devices": {"d": {"type": "disk", "source": "/dev/zero"}}}, "not a disk image"),
     ],
 )
 def test_failed_start_is_explained_and_leaves_nothing(api: Daemon, fields: dict[str, Any], error: str) -> None:
@@ -282,7 +282,7 @@ def test_restricted_client_runs_a_machine_but_gets_no_host_disk(api: Daemon, tmp
                 client.call(api, "PATCH", f"{URL}?project=tenant", change)
         paths = {"restricted.devices.disk": "allow", "restricted.devices.disk.paths": str(tmp_path)}
         api.patch("/1.0/projects/tenant", {"config": paths})
-        with pytest.raises(ApiError, match="only containers can use"):
+        with pytest.raises(ApiError, match="host paths only for containers"):
             client.call(api, "PATCH", f"{URL}?project=tenant", {"devices": {"d": boot_disk(tmp_path, "secret")}})
         client.close()
 

@@ -79,13 +79,13 @@ def test_exit_of_a_container(tmp_path: Path, saved: str | None, has_oom_kills: b
         (REBOOT, {"phase": Phase.STOP_REQUESTED}, Next.REBOOT, "rebooted"),
         (REBOOT, {"phase": Phase.DISMISSED, "autorestart": "true"}, Next.STAY_STOPPED, "a client has stopped it"),
         (KILLED, PROTECTED | {"phase": Phase.STOP_REQUESTED}, Next.STAY_STOPPED, "asked to shut down"),
-        (KILLED, PROTECTED | {"is_fenced": True}, Next.AWAIT_FAILOVER, "fenced"),
-        (KILLED, PROTECTED | {"is_fenced": True, "autorestart": "false"}, Next.AWAIT_FAILOVER, "fenced"),
-        (REBOOT, PROTECTED | {"is_fenced": True}, Next.AWAIT_FAILOVER, "fenced"),
+        (KILLED, PROTECTED | {"is_fenced": True}, Next.AWAIT_FAILOVER, "cannot run twice"),
+        (KILLED, PROTECTED | {"is_fenced": True, "autorestart": "false"}, Next.AWAIT_FAILOVER, "cannot run twice"),
+        (REBOOT, PROTECTED | {"is_fenced": True}, Next.AWAIT_FAILOVER, "cannot run twice"),
         (KILLED, PROTECTED | {"is_fenced": True, "phase": Phase.DISMISSED}, Next.STAY_STOPPED, "a client"),
         (CLEAN, PROTECTED | {"pool_failure": "it is read-only"}, Next.AWAIT_FAILOVER, "read-only"),
-        (KILLED, PROTECTED | {"is_leaving": True}, Next.AWAIT_MOVE, "evacuation or a handover"),
-        (CLEAN, {"is_leaving": True, "phase": Phase.STOP_REQUESTED}, Next.AWAIT_MOVE, "evacuation or a handover"),
+        (KILLED, PROTECTED | {"is_leaving": True}, Next.AWAIT_MOVE, "evacuation or a failover"),
+        (CLEAN, {"is_leaving": True, "phase": Phase.STOP_REQUESTED}, Next.AWAIT_MOVE, "evacuation or a failover"),
     ],
 )
 def test_what_follows_an_exit(exit: Exit, facts: dict[str, Any], step: Next, reason: str) -> None:

@@ -209,7 +209,7 @@ async def test_files_of_an_interrupted_operation_are_not_sent_after_its_intent_i
     old_member = diverged.DivergedData(node, MagicMock(), MagicMock(), MagicMock())
     await old_member.drop_intents()
     assert not node.local_state.names(intents.REFRESHES)
-    with pytest.raises(NodeError, match="unknown state"):
+    with pytest.raises(NodeError, match="has not been cleaned up"):
         old_member.check_settled("one", ROOT)
 
 

@@ -147,7 +147,7 @@ async def test_refused_start_is_repeated_with_the_lease(member: Member, monkeypa
     with monkeypatch.context() as patch:
         patch.setattr(lease_module, "_START_TIMEOUT", 0)
         patch.setattr(LeaseHolder, "is_held", False)
-        with pytest.raises(Unavailable, match="has no lease"):
+        with pytest.raises(Unavailable, match="has not confirmed that this member may run it"):
             async with member.lease.permit(member.instance("one")):
                 pass
     await raft.within(30, lambda: member.restarted == ["one"])

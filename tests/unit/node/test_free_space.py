@@ -134,7 +134,7 @@ def test_member_is_awaited_only_after_it_has_handed_over(age: int, lost_since: i
 
     cluster.commit(hand_over)
     if waits:
-        with pytest.raises(Unavailable, match="Waiting for the return of m2"):
+        with pytest.raises(Unavailable, match="paused until m2 is back online"):
             standby_for(cluster, {2: space}, offline=[2])
     else:
         assert standby_for(cluster, {2: space}, offline=[2]) == 3

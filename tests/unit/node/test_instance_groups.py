@@ -71,7 +71,7 @@ def test_move_attaches_only_the_planned_volume_of_the_target(is_on_source: bool)
     assert planned == {1: [], 2: ["theirs"], 3: []}
     volumes.check_namesakes(cluster.view, cluster["a"], 2, ["theirs"])
     for earlier_plan in ([], ["replaced"]):
-        with pytest.raises(Invalid, match='volume "x" of pool "pool" on m2, which was not planned'):
+        with pytest.raises(Invalid, match='a different volume "x" of pool "pool" on m2'):
             volumes.check_namesakes(cluster.view, cluster["a"], 2, earlier_plan)
 
 
@@ -88,7 +88,7 @@ def test_volume_of_the_target_must_suit_the_disk() -> None:
         ("ab", "a", {"config": {}}, ""),
         ("abc", "c", {"devices": devices("x")}, ""),
         ("ab", "c", {"devices": devices("x")}, 'Set cluster.failover=true on "c" too'),
-        ("c", "c", {"devices": devices("x")}, '"a" attaches it too'),
+        ("c", "c", {"devices": devices("x")}, 'also attached to "a", which is not protected'),
         ("ab", "a", {"ephemeral": True}, "it is ephemeral"),
     ],
 )
@@ -113,7 +113,7 @@ def test_protection_is_refused_if_the_group_could_never_fail_over() -> None:
 def test_group_has_one_standby() -> None:
     cluster = Database({"a": "x", "b": "x"}, "ab")
     cluster.change("a", config=PROTECTED | {"cluster.failover.standby": "m2"})
-    with pytest.raises(Invalid, match="so they have one standby"):
+    with pytest.raises(Invalid, match="so they must have the same standby"):
         cluster.change("b", config=PROTECTED | {"cluster.failover.standby": "m3"})
 
 

@@ -108,7 +108,7 @@ def test_all_missing_prerequisites_are_named_at_once(site: Site) -> None:
     site.transact(lambda tx: tx.delete(SETTINGS, HEALING_THRESHOLD, CLUSTER_EXTRA))
     with pytest.raises(Invalid) as refusal:
         site.protect("web", address=ADDRESS)
-    remedies = ["Add 1 more", "healing_threshold=30", "lxc move web --storage default", "eth0 nic network=net"]
+    remedies = ["Add 1 more", "healing_threshold=30", "lxd-node move web --storage default", "eth0 nic network=net"]
     for line, remedy in zip(str(refusal.value).splitlines()[1:], remedies, strict=True):
         assert remedy in line
 
@@ -158,7 +158,7 @@ def test_address_passes_only_to_the_successor_of_a_deleted_instance(site: Site) 
     site.create("web")
     site.create("other")
     site.protect("web", address=ADDRESS)
-    with pytest.raises(AlreadyExists, match="already leads elsewhere"):
+    with pytest.raises(AlreadyExists, match="is already in use. Choose another address"):
         site.protect("other", address=ADDRESS)
     site.delete("web")
     site.create("new", "web")

@@ -126,7 +126,7 @@ def test_service_moves_only_with_its_stack() -> None:
 
 @pytest.mark.parametrize(
     ("name", "fields", "error"),
-    [("c", {"member": 2}, "this one is on m1"), ("a", {"phase": "moving"}, "the stack is moving")],
+    [("c", {"member": 2}, "this stack is on m1"), ("a", {"phase": "moving"}, "the stack is moving")],
 )
 def test_instance_joins_only_where_the_stack_is(name: str, fields: dict[str, object], error: str) -> None:
     cluster = shop({"a": "", "b": "", "c": ""})
@@ -140,7 +140,7 @@ def test_creation_fails_if_the_stack_has_left_meanwhile() -> None:
     cluster.change("b", phase="pending")
     cluster.change("a", member=2)
     assert stacks.member_of(cluster.view, "default", "shop") == 2
-    with pytest.raises(Invalid, match="this one is on m2"):
+    with pytest.raises(Invalid, match="this stack is on m2"):
         cluster.change("b", phase="created")
 
 

@@ -144,7 +144,7 @@ async def test_switching_protection_off_keeps_the_replicas_until_their_member_an
     for name in "ab":
         host.cluster.change(name, config={})
     host.online = {2, 3}
-    with pytest.raises(Unavailable, match="m1 has the other copy, and is offline"):
+    with pytest.raises(Unavailable, match="m1, which has the original volume, is offline"):
         await host.dispose_all()
     assert host.kept() == "abx"
     host.online = {1, 2, 3}
@@ -173,7 +173,7 @@ async def test_data_in_the_place_of_a_volume_ends_the_protection_until_it_is_gon
     host.volumes.add("default_x")
     await host.receive(is_check=is_check)
     assert host.status().status == "Unprotected"
-    assert "its standby m2 has other data in the place of pool/custom/default_x" in host.status().message
+    assert "its standby m2 already has other data at pool/custom/default_x" in host.status().message
     host.volumes.clear()
     await host.receive(is_check=True)
     assert host.status().status != "Unprotected"
@@ -259,9 +259,9 @@ def test_forced_removal_names_the_newest_copy_of_each_volume() -> None:
     cluster.commit(lambda tx: tx.put(MOVE_COPIES, "3", MoveCopy(120), "x"))
     cluster.commit(lambda tx: tx.put(MOVE_COPIES, "3", MoveCopy(), "b"))
     assert [losses.of_volume(cluster.view, id, 1, MEMBERS) for id in "axb"] == [
-        "m2 keeps a replica with the writes until 1970-01-01 00:01:00 UTC, and later writes are given up",
-        "m3 keeps a copy from a move with the writes until 1970-01-01 00:02:00 UTC, and later writes are given up",
-        "no other member has a copy, so all of its data is given up",
+        "m2 keeps a replica with the writes until 1970-01-01 00:01:00 UTC, and later writes will be lost",
+        "m3 keeps a copy from a move with the writes until 1970-01-01 00:02:00 UTC, and later writes will be lost",
+        "no other member has a copy, so all of its data will be lost",
     ]
 
 

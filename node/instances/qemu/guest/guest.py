@@ -162,7 +162,8 @@ class Guest:
                 "instances.vm.vsock_backend, and restart the instance"
             )
         advice = (
-            'wait until the guest has booted. If its image has no loader, run install.sh from its 9p share "config"'
+            "wait until the guest has booted. If its image does not start the agent, run install.sh from the 9p share "
+            '"config" in the guest'
         )
         if not state.has_agent:
             advice = "install the package incus-agent or lxd-agent on its server, and restart the instance"

@@ -16,7 +16,7 @@ from tests.harness.chaos.random_workload.operation import Operation
 from tests.harness.chaos.random_workload.site import OFTEN, SIZE, call, collection, url
 from tests.harness.daemons import ApiError, Daemon
 
-_UNUSABLE_DISK = re.compile("would attach another volume|fails over together with|another project|block volumes cannot")
+_UNUSABLE_DISK = re.compile("would attach the wrong data|fails over together with|another project|block volumes cannot")
 _NEVER = "0001-01-01T00:00:00Z"
 
 
