@@ -67,7 +67,7 @@ _INTERRUPTED = "The daemon stopped during the update"
 
 
 class UpdateFailed(NodeError):
-    """An update has failed after the container was stopped for it. The failure is recorded."""
+    """An image update has failed after the container was stopped for it. The failure is already in the database."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -378,7 +378,10 @@ class Updater:
             await trio.sleep_forever()
 
     async def record(self, id: str, requestor: str, error: str = "", intent: UpdateIntent | None = None) -> None:
-        """Record the result of an update. `intent` is None if the update did not touch the container."""
+        """Record the result of a container's image update in the database.
+
+        `intent` is the update's crash recovery record, or None if the update did not touch the container.
+        """
         write = partial(_record, id=id, error=error[:_MAX_ERROR_LENGTH], intent=intent)
         request = f"update the image of {self.reports.name(id)}"
         await self.node.store.transact_until_committed(write, requestor=requestor, request=request)

@@ -72,7 +72,7 @@ class FilesSource(Source, Protocol):
 
     @property
     def disk_idmap(self) -> str:
-        """The ID map by which the source's files are shifted on disk."""
+        """The UID/GID map that the owners of the source's files follow."""
 
     async def validate(self, path: Path, snapshot: str) -> None:
         """Validate and sync the received files of a snapshot, or of the instance if `snapshot` is ""."""
@@ -82,7 +82,10 @@ class RefreshSource(FilesSource, Protocol):
     """The source of a refresh: an instance on this member, or an incoming migration."""
 
     async def snapshot_ids(self, pool: str) -> Mapping[str, str]:
-        """Return the IDs of the source's snapshots by name, oldest first, or {} if it cannot send streams to a pool."""
+        """Return the storage IDs of the source's snapshots by name, oldest first, to find a common snapshot.
+
+        The result is {} if the source cannot send btrfs or ZFS streams that the pool can receive.
+        """
 
     async def request(self, snapshots: Collection[str], base: str) -> None:
         """Announce which snapshots will be transferred.
@@ -93,7 +96,7 @@ class RefreshSource(FilesSource, Protocol):
     def streams(
         self, snapshots: Collection[str], base: str
     ) -> AbstractAsyncContextManager[tuple[Sequence[Subvolume], Fetch]]:
-        """Yield the list of the streams that `request` has announced, and the function that fetches each of them."""
+        """Yield the list of btrfs or ZFS streams that `request` has announced, and a function that fetches each."""
 
 
 class _StreamsRejected(NodeError):
@@ -104,7 +107,10 @@ class _StreamsRejected(NodeError):
 
 
 class Refreshes:
-    """Refreshes this member's instances. Methods raise NodeError, or DriverError if a host operation fails."""
+    """Replaces the files of this member's instances with those of another instance (refresh) or an image (rebuild).
+
+    Methods raise NodeError, or DriverError if a host operation fails.
+    """
 
     def __init__(self, node: Node, storage: Storage, instances: Lifecycle, reports: StatusWriter) -> None:
         self._node = node
@@ -223,7 +229,10 @@ class Refreshes:
         return _pending_volume(instance, stage)
 
     async def decide(self, id: str) -> None:
-        """Commit to replacing an instance's present files with its staged files. `finish` carries that out."""
+        """Record that the new files received by `stage` are to replace an instance's present files.
+
+        `finish` carries out the replacement, even after a crash.
+        """
         if intent := self._node.local_state.get(REFRESHES, id):
             await self._node.local_state.put(REFRESHES, id, msgspec.structs.replace(intent, is_complete=True))
 

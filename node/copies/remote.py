@@ -1,6 +1,7 @@
 """Send instances to other servers and receive them, using LXD's migration protocol.
 
-This module converts between instances and migration messages. The wire protocol is implemented in `node.migration`.
+This module converts between instances and migration messages. The wire protocol is implemented in
+`node.migration_protocol`.
 """
 
 import uuid

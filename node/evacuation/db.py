@@ -32,16 +32,16 @@ def announce_completion(tx: Tx, member: int, event: str) -> None:
 
 
 def origin_of(instance: Expanded) -> int:
-    """Return the ID of the member to which a restore returns an instance, or 0 if there is none.
+    """Return the ID of the evacuated member to which an instance returns when that member is restored, or 0.
 
-    Removing `volatile.evacuate.origin` keeps the instance where it is. Its value is not used: clients can set it,
-    and the member may have been renamed.
+    Removing `volatile.evacuate.origin` keeps the instance where it is. Its value is not used: clients can set it, and
+    the member may have been renamed.
     """
     return instance.status.evacuated_from if ORIGIN_KEY in instance.status.volatile else 0
 
 
 def set_origin(tx: Tx, id: str, member: int) -> None:
-    """Record the member to which a restore returns an instance. 0 removes the record."""
+    """Record the evacuated member to which an instance returns when that member is restored. 0 removes the record."""
     status = expand(tx, id).status
     volatile = {key: value for key, value in status.volatile.items() if key != ORIGIN_KEY}
     if member:
@@ -57,13 +57,16 @@ def set_stopped_for(tx: Tx, id: str, member: int) -> None:
 
 
 def is_copying(view: View, id: str) -> bool:
-    """Return whether an instance is being moved, and has not been asked to shut down for that."""
+    """Return whether an instance's move is still copying data, and has not yet asked the instance to shut down."""
     instance = view.get(INSTANCES, id)
     is_moving = instance is not None and instance.phase == "moving" and instance.operation != FAILING_OVER
     return is_moving and not expand(view, id).status.stopped_for
 
 
 def abort_copy(tx: Tx, id: str, source: int) -> None:
-    """Roll back an instance's move from the member `source`, if `is_copying` and its pool is not shared."""
+    """Roll back an instance's move from the member `source`, if the move is still copying data.
+
+    Nothing happens if the instance has been asked to shut down for the move, or is on a shared pool.
+    """
     if is_copying(tx, id) and not registry.find(pool_driver(tx, expand(tx, id).record.pool)).is_shared:
         move_db.roll_back(tx, id, source)

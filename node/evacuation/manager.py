@@ -156,7 +156,10 @@ class Evacuations:
         return (was_leaving or is_own) and not is_left_to_failover
 
     def finish_move(self, id: str) -> None:
-        """Start an instance from `interrupted_moves` in the background, on whichever member has it now."""
+        """Start an instance that was stopped for a move which a daemon restart has interrupted.
+
+        The start happens in the background, on whichever member has the instance now.
+        """
         self._node.jobs.request(_FINISH_MOVE, id, self._finish_move)
 
     async def _finish_move(self, id: str) -> None:

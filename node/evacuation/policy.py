@@ -28,13 +28,13 @@ FORCE_STOP = "force-stop"
 STOP_MODES = (STOP, STATEFUL_STOP, FORCE_STOP)
 MODES = (AUTO, MIGRATE, LIVE_MIGRATE, *STOP_MODES)
 SKIP = "skip"
-"""The mode of a restore that only puts the member back into service."""
+"""The mode for restoring an evacuated member without bringing its instances back."""
 _PORTABLE_NICS = ("bridged", "macvlan", "overlay")
 """NIC types that claim nothing on the host, and whose parent normally exists on every member."""
 
 
 def requested_mode(instance: Expanded, override: str) -> str:
-    """Return the mode of the request, `override`, or else the instance's `cluster.evacuate`."""
+    """Return how to evacuate an instance: `override` from the request if given, or else its `cluster.evacuate`."""
     if instance.record.is_temporary or stacks.is_one_off(instance.record):
         return FORCE_STOP
     mode = override or instance.config.get("cluster.evacuate", "")
@@ -58,7 +58,7 @@ def _host_device(view: View, instance: Expanded) -> str:
 
 
 def backup_obstacle(view: View, id: str) -> str:
-    """Return a sentence about the backups that keep an instance from moving, or "" if it has none."""
+    """Return a sentence that names the exported backups that keep an instance from moving, or "" if it has none."""
     names = ", ".join(backup_db.names_preventing_move(view, id))
     return names and f"It has backups, which a move would delete. Download and delete them first: {names}"
 
@@ -87,7 +87,10 @@ def live_obstacle(instance: Expanded) -> str:
 
 
 def moves_saved_state(view: View, instance: Expanded) -> bool:
-    """Return whether a virtual machine's live move is a stateful stop and start: only one host can mount its volume."""
+    """Return whether a virtual machine moves live by saving its state, stopping, and resuming on the target.
+
+    That is necessary if only one host at a time can mount its volume.
+    """
     drivers = (failover_policy.pool_driver(view, pool) for pool in failover_policy.pools_of(instance))
     return instance.type == VIRTUAL_MACHINE and any(driver and registry.find(driver).is_shared for driver in drivers)
 
@@ -100,7 +103,10 @@ def announce_pause(view: View, instance: Expanded) -> str:
 
 
 def move_mode(view: View, instance: Expanded, override: str) -> str:
-    """Return the mode with which an instance moves. The result is `auto` only if a live move may be possible."""
+    """Return the evacuation mode with which an instance moves, such as `migrate` or `live-migrate`.
+
+    The result is `auto` only if a live move may be possible.
+    """
     if (mode := requested_mode(instance, override)) != AUTO:
         return LIVE_MIGRATE if mode == LIVE_MIGRATE else MIGRATE
     if needs_restart(view, instance) or _host_device(view, instance) or live_obstacle(instance):

@@ -51,7 +51,10 @@ class Relocation(msgspec.Struct):
 
 
 class Resumption(msgspec.Struct):
-    """Request to start an instance after an evacuation or restore has moved it. See `Relocation` for `requestor`."""
+    """Request to start an instance after the evacuation or restore of a member has moved it.
+
+    `requestor` is the client that asked for the evacuation or restore.
+    """
 
     requestor: dict[str, str] = {}
 
@@ -119,7 +122,11 @@ class EvacuationSteps:
         return True
 
     async def relocate(self, id: str, request: Relocation, requestor: str) -> None:
-        """Move an instance. Unless the move is live, it arrives stopped. After a failure it runs here as before."""
+        """Move an instance to another member.
+
+        Unless the move is live, the instance arrives stopped. After a failure, the instance runs on this member as
+        before.
+        """
         await self._node.wait_until_ready()
         try:
             await self._relocate(id, request, requestor)

@@ -16,7 +16,7 @@ from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 
 
 def describe(view: View, instance: Expanded, members: Members) -> list[str]:
-    """Return a phrase for each address that would not follow an instance."""
+    """Return a phrase for each address at which clients would no longer reach an instance after a failover."""
     found: list[str] = []
     for name, device in instance.devices.items():
         listen = device.get("listen", "")

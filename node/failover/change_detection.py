@@ -23,7 +23,10 @@ class ChangeDetector:
         self._locks = defaultdict[str, trio.Lock](trio.Lock)
 
     async def is_unchanged(self, pool: str, replicas: Replicas, copies: Set[Captured]) -> bool:
-        """Return whether copies in one pool have every write from before this call. Raises DriverError."""
+        """Return whether some volumes in one pool are unchanged since their copies were taken for replication.
+
+        Every write from before this call is taken into account. Raises DriverError.
+        """
         batch = self._waiting.setdefault(pool, _Batch())
         batch.copies |= copies
         async with self._locks[pool]:

@@ -67,7 +67,9 @@ class DataCopy(msgspec.Struct):
 
 @dataclass(frozen=True)
 class Part:
-    """The record of one instance's diverged data, with its key and the ID of the member that stores the data.
+    """The record of the data that one instance left on its old member in a failover (its diverged data).
+
+    It comes with the record's key and the ID of that member.
 
     `is_kept` becomes true when that member has renamed the volumes to keep them.
     """
@@ -88,7 +90,10 @@ class Part:
 
 @dataclass(frozen=True)
 class DivergedGroup:
-    """The diverged data that one failover has left of a group of instances. Users open and discard it as a whole."""
+    """The data that a group of instances left on their old member in one failover (their diverged data).
+
+    Users open and discard it as a whole.
+    """
 
     member: int
     project: str
@@ -97,7 +102,7 @@ class DivergedGroup:
 
     @property
     def is_kept(self) -> bool:
-        """Whether the old member has renamed all of the volumes to keep them."""
+        """Whether the old member has finished saving this diverged data, by renaming all of its volumes."""
         return all(part.is_kept for part in self.parts)
 
     @property
@@ -123,7 +128,10 @@ def all_parts(view: View) -> Iterator[Part]:
 
 
 def is_shown(record: Divergence, *, is_kept: bool) -> bool:
-    """Return whether users see a record of diverged data. They do if it may contain writes that the instance lacks."""
+    """Return whether to show users the data that an instance left on its old member in a failover.
+
+    The data is shown if it may contain writes that the instance lacks.
+    """
     is_given_up = record.is_discarded or record.is_retired
     return bool(record.volumes) and not is_given_up and (is_kept or record.transfer == "partial")
 
@@ -177,7 +185,7 @@ def _instance_name(view: View, part: Part) -> str:
 
 
 def custom_name(volume: VolumeRef, divergence: Divergence) -> str:
-    """Return the name that a custom volume gets when its diverged data is opened."""
+    """Return the name of the custom volume that is created when a user opens a volume's diverged data."""
     saved = divergence.custom.get(volume.id)
     project = saved.project if saved else split_qualified(divergence.name)[0]
     return stored(volume, divergence).name.removeprefix(volume_prefix(project))
@@ -193,7 +201,7 @@ def unavailable(view: View, entry: DivergedGroup, members: Members) -> str:
 
 
 def period(since: datetime | None, until: datetime) -> str:
-    """Describe the writes that a copy holds, as a noun phrase."""
+    """Describe the time span of the writes in a copy of a volume for a message, as in "the writes until TIME"."""
     return f"the writes {f'from {in_message(since)} ' if since else ''}until {in_message(until)}"
 
 
@@ -220,7 +228,10 @@ def diverged_data_of(view: View, id: str, members: Members) -> list[DataCopy]:
 
 
 def check_none(view: View, action: str, *, member: int | None = None, pool: str = "") -> None:
-    """Raise Invalid if a member or a pool has diverged data. `action` names the operation that would destroy it."""
+    """Raise Invalid if a member or a pool stores diverged data, which is data left behind by a failover.
+
+    `action` names the operation that would destroy that data.
+    """
     found = [data for data in listed(view) if data.member == member or any(v.pool == pool for v in data.volumes)]
     if found:
         raise Invalid(
@@ -298,7 +309,10 @@ def startable(view: View, instance: Expanded, members: Members) -> list[DataCopy
 
 
 def choose(view: View, instance: Expanded, members: Members, name: str) -> tuple[int, str]:
-    """Return the target and the `copy` of a handover that starts one of the copies of `startable`.
+    """Look up the older copy from which an administrator wants to start an instance that is down.
+
+    `name` is one of the copies that `startable` lists. Returns the ID of the member that has the copy, and the value
+    for the `copy` field of the failover request.
 
     Raises:
         NodeError: There is no such copy, or it cannot be started.
@@ -332,14 +346,17 @@ def advice(view: View, instance: Expanded) -> str:
 
 
 def pending(view: View, member: int, key: str) -> Divergence:
-    """Return the record of volumes that a member has yet to set aside, or raise NodeError if it was removed."""
+    """Return the record of the volumes that a failover left on a member, which that member has yet to keep or delete.
+
+    Raises NodeError if the record was removed.
+    """
     if (record := view.get(DIVERGENCES, key, str(member))) is None:
         raise NodeError("The diverged data was removed from the database in the meantime")
     return record
 
 
 def retire_unchanged(tx: Tx, member: int, compared: Mapping[str, Divergence]) -> None:
-    """Record that nothing has diverged in the volumes that a member is setting aside, so that nothing was lost.
+    """Record that a failover lost no writes, because the volumes left on the old member have not changed.
 
     Args:
         compared: The records of a group before the comparison, by key.
@@ -362,12 +379,13 @@ def retire_unchanged(tx: Tx, member: int, compared: Mapping[str, Divergence]) ->
 def record_kept(
     tx: Tx, member: int, key: str, volumes: Collection[VolumeRef], replicas: Mapping[str, Replica], *, has_changed: bool
 ) -> None:
-    """Record that a member has set its old data aside.
+    """Record that an instance's old member has saved the volumes from before a failover as diverged data.
 
     Args:
-        volumes: Those that it keeps under their new names.
-        replicas: What it has made of the common copies, by volume ID, unless it had a replica already.
-        has_changed: They are kept because they have changed, and not merely because the new member is offline.
+        volumes: The volumes that the member keeps, under their new names.
+        replicas: The replicas that the member has made from the copies that both members have, by volume ID. A volume
+            of which it had a replica already is left out.
+        has_changed: The volumes are kept because they have changed, and not merely because the new member is offline.
     """
     record = pending(tx, member, key)
     tx.delete(DIVERGENCES, key, str(member))
@@ -388,7 +406,7 @@ def record_kept(
 
 
 def claim(tx: Tx, project: str, name: str) -> DivergedGroup:
-    """Return the diverged data with a name, for a transaction that is going to open or discard it.
+    """Look up diverged data by name, and check that a transaction may open or discard it.
 
     Raises:
         NotFound: The project has no diverged data with this name.
@@ -405,6 +423,9 @@ def claim(tx: Tx, project: str, name: str) -> DivergedGroup:
 
 
 def discard(tx: Tx, entry: DivergedGroup) -> None:
-    """Mark diverged data that `claim` has returned for deletion. Its member deletes the data when it is online."""
+    """Mark diverged data for deletion.
+
+    Its member deletes the data when it is online. Look the data up with `claim` first.
+    """
     for part in entry.parts:
         tx.put(part.table, part.key, msgspec.structs.replace(part.record, is_discarded=True), str(entry.member))

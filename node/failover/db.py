@@ -1,4 +1,7 @@
-"""Queries and transaction functions for handovers, and for what failovers have recorded."""
+"""Queries and transaction functions for handovers, and for the records that failovers leave.
+
+A handover is a requested failover of one group of instances, whose member may still be running.
+"""
 
 import time
 
@@ -59,7 +62,7 @@ def opened_name(record: Divergence) -> str:
 
 
 def remove_member(tx: Tx, number: int) -> None:
-    """Delete the lease of a removed member, and the records of its handovers, takeovers and copies of volumes."""
+    """Delete a removed member's failover records: its lease, its unfinished failovers and its copies of volumes."""
     key = str(number)
     for id in [id for id, handover in tx.peek.all(HANDOVERS) if handover.source == number]:
         tx.delete(HANDOVERS, id)
@@ -79,20 +82,23 @@ def remove_member(tx: Tx, number: int) -> None:
 
 
 def is_failing_over(view: View, id: str, member: int) -> bool:
-    """Return whether a member has taken over an instance, and has yet to create or activate its volumes."""
+    """Return whether an instance has failed over to a member that has yet to create or activate its volumes."""
     instance = view.get(INSTANCES, id)
     return instance is not None and (instance.member, instance.operation) == (member, FAILING_OVER)
 
 
 def is_fenced(view: View, id: str) -> bool:
-    """Return whether an instance is certainly stopped, because the lease of its member has expired."""
+    """Return whether a protected instance has certainly stopped, so that it can safely start elsewhere.
+
+    That is so when its member's lease, the permission to run protected instances, has expired.
+    """
     instance = view.get(INSTANCES, id)
     lease = view.get(LEASES, str(instance.member)) if instance else None
     return lease is not None and lease.state == "expired" and id in lease.containers
 
 
 def is_assigned(view: View, id: str, member: int) -> bool:
-    """Return whether `member` is to take over a protected instance, because the lease of its member has expired."""
+    """Return whether the leader has chosen `member` to take over a protected instance from a failed member."""
     instance = view.get(INSTANCES, id)
     lease = view.get(LEASES, str(instance.member)) if instance else None
     is_target = lease is not None and lease.state == "expired" and lease.targets.get(id) == member
@@ -100,7 +106,10 @@ def is_assigned(view: View, id: str, member: int) -> bool:
 
 
 def unstarted_on(view: View, instance: Expanded) -> tuple[int, ...]:
-    """Return the IDs of the members that have taken over an instance that should run, and have not started it."""
+    """Return the IDs of the members to which an instance has failed over, and which have not managed to start it.
+
+    This applies only to an instance that should run.
+    """
     past = view.get(FAILOVERS, instance.id)
     is_waiting = past and past.last_used_at == instance.status.last_used_at and failover_policy.should_run(instance)
     return past.tried if past and is_waiting else ()
@@ -120,7 +129,7 @@ def awaits_other_starts(view: View, id: str, now: float) -> bool:
 
 
 def handover_obstacle(view: View, id: str, source: int) -> str:
-    """Return why an instance cannot be handed over from the member `source`, or "" if it can."""
+    """Return why a failover of an instance away from the member `source` cannot be requested, or "" if it can."""
     instance = view.get(INSTANCES, id)
     if instance is None or instance.member != source:
         return "it has been moved or deleted"
@@ -131,9 +140,9 @@ def handover_obstacle(view: View, id: str, source: int) -> str:
 
 
 def request_handover(tx: Tx, id: str, handover: Handover) -> None:
-    """Record the handover of an instance's group to another member.
+    """Record a request to fail over an instance's group to another member (a handover).
 
-    If a handover is already pending, the new one replaces it only if the new one accepts a loss of data.
+    If such a request is already pending, the new one replaces it only if the new one accepts a loss of data.
 
     Raises:
         NodeError: An instance cannot be handed over.
@@ -148,14 +157,16 @@ def request_handover(tx: Tx, id: str, handover: Handover) -> None:
 
 
 def abort_handover(tx: Tx, handover: Handover, error: str) -> None:
-    """Abort a handover if it is still pending. The member of its instances may then start them again."""
+    """Abort a requested failover if it is still pending. The instances' member may then start them again."""
     for id in handed_over_with(tx.peek, handover):
         if (pending := pending_handover(tx, id)) and pending.token == handover.token:
             tx.put(HANDOVERS, id, msgspec.structs.replace(pending, error=error))
 
 
 class Release(msgspec.Struct, frozen=True):
-    """A member's confirmation that it has killed an instance for the handover `token`.
+    """A member's confirmation that it has stopped an instance, so that another member may take the instance over.
+
+    `token` identifies the failover request that this answers.
 
     Attributes:
         replica_taken_at: The `taken_at` of the replica that has all of the instance's data, or 0 if no replica has.

@@ -1,6 +1,7 @@
-"""Fetch the writes that a replica lacks from an old member that is online during the takeover, as native streams.
+"""During a failover, fetch the writes that a replica lacks from the old member, if that is still online.
 
-The streams start from the copies that both members have, so their cost does not grow with the size of the volumes.
+They arrive as incremental btrfs or ZFS streams. The streams start from the copies that both members have, so their cost
+does not grow with the size of the volumes.
 """
 
 import math
@@ -28,7 +29,7 @@ logger = structlog.get_logger(__name__)
 
 
 class Differences:
-    """Sends the missing writes on the old member, and receives them on the new member."""
+    """Transfers the writes that a replica lacks during a failover, from the old member to the new member."""
 
     def __init__(self, node: Node, storage: Storage, replication: Replication, intake: Intake) -> None:
         self._node = node
@@ -93,7 +94,7 @@ class Differences:
         return None
 
     async def send(self, volume: VolumeRef, name: str, parent: str) -> AsyncGenerator[bytes, None]:
-        """On the old member, capture a volume as the copy `name`, and return its stream.
+        """On the old member of a failover, take a snapshot of a volume under `name`, and return its send stream.
 
         Raises:
             NodeError, DriverError: The pool cannot take a snapshot.

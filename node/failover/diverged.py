@@ -57,7 +57,10 @@ _LEFTOVERS = Replica(state="spare")
 
 
 class DivergedData:
-    """Both members' work on the volumes that a failover has left behind. Methods raise NodeError or DriverError."""
+    """Handles the volumes that a failover has left on the old member, both there and on the new member.
+
+    Methods raise NodeError or DriverError.
+    """
 
     def __init__(self, node: Node, storage: Storage, runner: Runner, replication: Replication) -> None:
         self._node = node
@@ -70,7 +73,7 @@ class DivergedData:
     # On the new member
 
     async def find_newer(self, takeover: Takeover) -> dict[str, Divergence]:
-        """Return the records of the old member's volumes by key.
+        """Return the records of the volumes on a failover's old member from which newer data can be fetched, by key.
 
         The result is empty if the old member is offline, or has no newer data than the replica.
         """
@@ -83,7 +86,9 @@ class DivergedData:
         return records
 
     async def fetch(self, member: int, left: Divergence, done: Collection[str]) -> None:
-        """Update the volumes that were created from a replica, except the IDs `done`, with the files on `member`.
+        """Bring the volumes that a failover has created from a replica up to date with the files on the old `member`.
+
+        The volumes whose IDs are in `done` are skipped.
 
         This uses rsync, which reads everything, because a read-only pool cannot take the snapshot that a send stream
         needs. After an error, the volumes are a mixture of both states.
@@ -117,7 +122,10 @@ class DivergedData:
         return True
 
     async def keep_parents(self, id: str) -> None:
-        """Turn the replica from which a volume was taken over into a parent copy, before it is disposed of."""
+        """Keep the replica from which a volume has failed over, as the base for later incremental transfers.
+
+        Call this before the replica is deleted.
+        """
         node = self._node
 
         def is_needed() -> bool:
@@ -137,7 +145,7 @@ class DivergedData:
                         await replicas.rename(RECEIVED + id, SENT + id)
 
     async def check_startable(self, chosen: Iterable[Divergence]) -> None:
-        """Check that this member has the volumes of some diverged data."""
+        """Raise NodeError if this member lacks a volume of the diverged data from which an instance is to start."""
         for left in chosen:
             for volume in filter(self._has_pool, left.volumes):
                 driver = self._storage.driver(volume.pool)
@@ -155,7 +163,10 @@ class DivergedData:
     # On the old member
 
     async def drop_intents(self) -> None:
-        """Give up the interrupted work on instances that have been taken over. Their files may be half changed."""
+        """Drop the crash recovery records of the instances that have failed over to another member.
+
+        Their files on this member may be half changed.
+        """
         node = self._node
         interrupted = intents.instances_with_intents(node.local_state)
         self._interrupted |= {id for id in interrupted if has_diverged(node.store.view(), node.member, id)}
@@ -187,9 +198,10 @@ class DivergedData:
         await channel.send_eof()  # A second one, which tells the receiver that every file could be read.
 
     async def set_aside(self, key: str) -> None:
-        """Rename the volumes that a failover has left of a group, or delete them if nothing has diverged.
+        """On the old member of a failover, keep a group's volumes as diverged data by renaming them.
 
-        What they have in common with the instances becomes outdated replicas, from which this member can catch up.
+        The volumes are deleted instead if they have no writes that the instances lack. The data that both members have
+        in common becomes an outdated replica, from which this member can catch up.
         """
         node = self._node
         await node.store.confirm()

@@ -26,7 +26,7 @@ _TOLERATED_DURATION = 120
 
 
 class Problem(msgspec.Struct, frozen=True, array_like=True):
-    """Why the transfers of a group fail.
+    """Why the replication of a group of instances to their standby fails.
 
     Attributes:
         member: ID of the standby that has refused them, or 0.
@@ -56,7 +56,7 @@ class Report(msgspec.Struct, frozen=True):
     problems: dict[str, Problem] = {}
 
     def problem_of(self, ids: Iterable[str]) -> Problem | None:
-        """Return the problem of the group that has the instances with these IDs, or None."""
+        """Return why the replication of the instances with these IDs fails, or None if no failure is reported."""
         return next((self.problems[id] for id in ids if id in self.problems), None)
 
     def current_at(self, replicas: Iterable[Replica]) -> float:
@@ -71,7 +71,10 @@ def key_of(replica: Replica) -> bytes:
 
 
 def report_of(members: Members, member: int) -> Report:
-    """Return a member's latest report, even if that member has died. The report is empty if none has arrived yet."""
+    """Return a member's latest report on the replication of its instances, even if that member has died.
+
+    The report is empty if none has arrived yet.
+    """
     return _decode(members.replication_report(member))
 
 

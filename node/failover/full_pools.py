@@ -1,4 +1,4 @@
-"""Decide when a protected instance is handed over because its pool is full, and describe such pools."""
+"""Decide when a protected instance fails over because its storage pool is full, and describe such pools."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ from lxdnode.node.store.tables import View
 
 @dataclass(frozen=True, kw_only=True)
 class Situation:
-    """The facts about an instance on a full pool.
+    """The facts that decide whether a protected instance fails over because its storage pool is full.
 
     Attributes:
         should_run: No user has stopped it.
@@ -30,12 +30,12 @@ class Situation:
 
     @property
     def calls_for_handover(self) -> bool:
-        """Whether the instance leaves the pool as soon as its standby has room."""
+        """Whether the instance should fail over from its full pool as soon as its standby has room."""
         return self.should_run and (self.keeps_crashing or self.was_forced_here) and not self.has_left_before
 
 
 def situation_of(view: View, instance: Expanded) -> Situation:
-    """Return the facts that decide whether an instance leaves its full pool."""
+    """Collect the facts that decide whether an instance fails over because its storage pool is full."""
     failure = failures.failure_of(view, instance)
     past = view.get(FAILOVERS, instance.id)
     return Situation(
@@ -54,7 +54,10 @@ def full_pool(instance: Expanded, members: Members) -> str:
 
 
 def pool_without_room(group: Sequence[Expanded], members: Members, member: int) -> str:
-    """Return the name of a pool of the group in which a member has only the reserve left, or "" if all have room."""
+    """Return the name of a pool that a group of instances needs and that has no room on a member, or "".
+
+    A pool has no room if only its reserved free space is left.
+    """
     spaces = members.pool_space(member)
     pools = {pool for instance in group for pool in failover_policy.pools_of(instance)}
     return min((pool for pool in pools if pool in spaces and spaces[pool].room <= 0), default="")

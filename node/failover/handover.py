@@ -1,4 +1,7 @@
-"""Fail over one group of instances while their member may still be running (node/failover/DESIGN.md)."""
+"""Fail over one group of instances on request, while their member may still be running.
+
+This is called a handover (node/failover/DESIGN.md).
+"""
 
 import uuid
 from collections.abc import Collection
@@ -46,7 +49,9 @@ _CLEANUP_TIMEOUT = 15.0
 
 
 def plan(node: Node, id: str, reason: str, *, accepts_loss: bool, exclude: Collection[int] = ()) -> Handover:
-    """Return a handover of an instance to the best member that is not in `exclude`.
+    """Choose the best member to which an instance can fail over, and return the request (a handover) for that.
+
+    The members in `exclude` are not considered.
 
     Raises:
         Invalid: The instance is not protected, or no member can take it over.
@@ -70,7 +75,7 @@ def plan(node: Node, id: str, reason: str, *, accepts_loss: bool, exclude: Colle
 
 
 def plan_with_copy(node: Node, id: str, reason: str, name: str) -> Handover:
-    """Return a handover that starts an instance from the old replica or diverged data called `name`.
+    """Return a failover request that starts an instance from the old replica or diverged data called `name`.
 
     Raises:
         Invalid: The instance is not down for lack of a replica, or that copy cannot be started.
@@ -85,14 +90,14 @@ def plan_with_copy(node: Node, id: str, reason: str, name: str) -> Handover:
 
 
 async def request(node: Node, id: str, handover: Handover, requestor: str) -> None:
-    """Commit a planned handover, which its target then carries out. Raises NodeError."""
+    """Store a failover request from `plan` in the database. Its target member then carries it out. Raises NodeError."""
     description = f"request the failover of instance {expand(node.store.view(), id).qualified_name}"
     write = partial(db.request_handover, id=id, handover=handover)
     await node.store.transact(write, requestor=requestor, request=description)
 
 
 async def abort(node: Node, handover: Handover, error: str) -> None:
-    """Abort a handover for the reason `error`, if it is still pending. Raises NodeError."""
+    """Abort a requested failover for the reason `error`, if it is still pending. Raises NodeError."""
     logger.warning(
         "aborting the failover of an instance", ids=handed_over_with(node.store.view(), handover), error=error
     )
@@ -101,7 +106,9 @@ async def abort(node: Node, handover: Handover, error: str) -> None:
 
 
 async def wait_until_done(node: Node, id: str, handover: Handover) -> None:
-    """Wait until an instance has been handed over with its group, and those run that should.
+    """Wait until the requested failover of an instance's group is complete, and the instances run again.
+
+    Instances that are meant to be stopped are not waited for.
 
     Raises:
         NodeError: The handover was aborted, or the instance does not start.
@@ -125,7 +132,7 @@ async def wait_until_done(node: Node, id: str, handover: Handover) -> None:
 
 
 async def leave(node: Node, id: str) -> None:
-    """Hand a stopped instance over to another member, because its host shuts down.
+    """Fail over a stopped instance to another member, because this host is shutting down.
 
     An instance that is not protected, or that is configured to stay on its member, is left alone.
 
@@ -167,11 +174,13 @@ async def leave(node: Node, id: str) -> None:
 
 
 async def obtain_release(node: Node, id: str, handover: Handover) -> db.Release | None:
-    """On the target, have the instance's member release it. Return None once that is no longer needed.
+    """On the target of a requested failover, ask the old member to stop the instance, and return its confirmation.
+
+    Returns None once that confirmation is no longer needed.
 
     Raises:
-        Unavailable: That member has refused or does not respond, and its lease has not expired. Or this one is
-            shutting down.
+        Unavailable: That member has refused or does not respond, and its lease has not expired. Also raised if this
+            member is shutting down.
     """
 
     def is_unneeded() -> bool:
@@ -199,7 +208,10 @@ async def obtain_release(node: Node, id: str, handover: Handover) -> db.Release 
 
 
 class Releases:
-    """The old member's side of handovers. It needs no commit to succeed, so it also works when the disk is full."""
+    """Stops this member's instances when another member asks to take them over in a requested failover.
+
+    This needs no write to the database, so it also works when the disk is full.
+    """
 
     def __init__(
         self,
@@ -218,7 +230,9 @@ class Releases:
         self._replication = replication
 
     async def release(self, id: str, handover: Handover) -> db.Release:
-        """Stop an instance's group and replicate it. If that is impossible and the handover accepts a loss, kill it.
+        """Stop an instance's group and replicate it one last time, so that another member can take it over.
+
+        If that is impossible and the failover request accepts a loss of data, the instances are killed.
 
         Raises:
             NodeError, DriverError, OSError: The instance may still be running.

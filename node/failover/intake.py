@@ -33,10 +33,10 @@ _SIZE_CHECKS = 8
 
 
 async def max_size(view: View, id: str, replicas: Replicas, set_name: str, name: str) -> int:
-    """Return the bytes that each received state of the volume with an ID may take, or 0 if the volume has no `size`.
+    """Return the most bytes that one copy of a volume may take on its standby, or 0 if the volume has no `size`.
 
     Args:
-        name: Any copy of the volume that this member has in the set `set_name`.
+        name: The name of any copy of the volume that this member has among the copies stored under `set_name`.
     """
     if view.get(INSTANCES, id):
         instance = expand(view, id)
@@ -54,7 +54,7 @@ async def max_size(view: View, id: str, replicas: Replicas, set_name: str, name:
 
 @dataclass
 class Delivery:
-    """The byte counts of one transfer, over all of its streams.
+    """Counts the bytes that a standby receives in one replication, over all of its streams.
 
     Attributes:
         reserve_allowance: How many bytes of the transfer may be written into a pool's reserve.
@@ -65,7 +65,10 @@ class Delivery:
     received: int = 0
 
     def floor(self, space: Space) -> float:
-        """Return the bytes that the rest of the transfer must leave free in a pool, so that the pool is never full."""
+        """Return the bytes that must stay free in a pool while the rest of a replication is received.
+
+        This keeps replicas from filling the pool.
+        """
         if self.received <= self.reserve_allowance:
             return space.minimum
         margin = space.reserve * _MARGIN
@@ -95,12 +98,15 @@ class Arrival:
     received: int = field(default=0, init=False)
 
     def refusal(self, space: Space) -> NoSpace:
-        """Return the error that ends the transfer, given the space that is left in the pool."""
+        """Return the error with which to stop a replication that does not fit, given the space left in the pool."""
         return NoSpace(f"{space.free + _BYTE_COST * self.delivery.received} {self.driver.pool}")
 
 
 class Intake:
-    """Watches the copies that this member receives. Methods raise NoSpace, TooLarge or DriverError."""
+    """Stops incoming replications that would take too much space on this member.
+
+    Methods raise NoSpace, TooLarge or DriverError.
+    """
 
     def __init__(self) -> None:
         self._spaces: dict[str, Space] = {}
@@ -111,7 +117,7 @@ class Intake:
         """By set, the name of its newest copy and an upper bound of the bytes that this copy takes."""
 
     async def watch(self, arrival: Arrival, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
-        """Yield the chunks of a copy's stream for as long as the copy is within the limits."""
+        """Pass on the chunks of an incoming replication stream while the copy stays within its space limits."""
         pool = arrival.driver.pool
         before = await arrival.driver.space()
         self._spaces[pool] = before
@@ -141,7 +147,10 @@ class Intake:
             raise arrival.refusal(space)
 
     async def check_size(self, arrival: Arrival) -> None:
-        """Check the size of a complete copy, which many small streams can also make too large."""
+        """Raise TooLarge if a completely received copy of a volume exceeds its maximum size.
+
+        Watching each stream is not enough, because many small streams can add up.
+        """
         if not arrival.max_size:
             return
         name, parent_size = self._sizes.get(arrival.set_name, ("", 0))

@@ -57,7 +57,7 @@ def copies_of(view: View, id: str) -> list[VolumeCopy]:
 
 
 def divergences(view: View) -> Iterator[tuple[Table[Divergence], int, str, Divergence]]:
-    """Yield (table, member ID, key, record) for all data that failovers have left."""
+    """Yield (table, member ID, key, record) for all volumes that failovers have left behind on old members."""
     for table in (DIVERGENCES, DIVERGED):
         for member in view.state.groups(table.name):
             yield from ((table, int(member), key, record) for key, record in view.all(table, member))

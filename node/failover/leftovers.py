@@ -1,4 +1,4 @@
-"""Tell the volumes that failovers and moves have left on this member from orphaned ones."""
+"""Distinguish orphaned volumes from the volumes that failovers and moves have left on this member."""
 
 from collections.abc import Awaitable, Callable, Iterator
 
@@ -13,9 +13,10 @@ Located = tuple[str, Volume]
 
 
 async def true_orphans(node: Node, scan: Callable[[View], Awaitable[list[Located]]]) -> list[Located]:
-    """Return the volumes without a record that `scan` finds, except diverged data and those of unfinished moves.
+    """Return the orphaned volumes among those that `scan` finds without a database record.
 
-    Whatever must not destroy data, such as the reset of a server, needs the unfiltered list instead.
+    Diverged data and the volumes of unfinished moves are left out. Code that must not destroy data, such as the reset
+    of a server, needs the unfiltered list instead.
     """
     known = set(_leftovers(node))  # Their cleanup may end during the scan.
     found = await scan(node.store.view())

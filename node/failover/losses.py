@@ -1,4 +1,4 @@
-"""Describe the data that the removal of a member gives up."""
+"""Describe the data that would be lost if a member were removed from the cluster."""
 
 from lxdnode.drivers.storage import registry
 from lxdnode.node.failover import copies, freshness
@@ -28,7 +28,10 @@ def of_volume(view: View, id: str, member: int, members: Members) -> str:
 
 
 def last_reachable_copies(view: View, member: int, members: Members) -> list[str]:
-    """Describe the replicas and leftovers of moves on a member for which all other copies are on offline members."""
+    """Describe the copies of volumes on a member that are the only reachable ones, as a warning before its removal.
+
+    These are replicas and leftovers of moves for which all other copies are on offline members.
+    """
     reachable = members.reachable() - {member}
     found = []
     for id in sorted({*view.state.groups(REPLICAS.name), *view.state.groups(MOVE_COPIES.name)}):
@@ -43,7 +46,7 @@ def last_reachable_copies(view: View, member: int, members: Members) -> list[str
 
 
 def diverged_data(view: View, member: int, members: Members) -> list[str]:
-    """Describe each entry of a member's diverged data."""
+    """Describe the diverged data that would be lost with the removal of a member, with one line for each entry."""
     found = (copies.describe(view, entry, members) for entry in copies.listed(view) if entry.member == member)
     return [
         f"diverged data {copy.name} of {copy.location}: {copies.period(copy.since, copy.until)} will be lost"

@@ -117,7 +117,7 @@ class Failover:
         """By instance ID, its volumes of which this member may have a replica or parent copies."""
 
     async def run(self, raft: RaftNode) -> None:
-        """Follow the database until cancelled."""
+        """Watch the database and start this member's failover and replication work, until cancelled."""
         tables = (SNAPSHOTS.name, VOLUMES.name, REPLICAS.name, *_KEYED_BY_INSTANCE, *_GLOBAL, *_OTHERS)
         async with trio.open_nursery() as nursery, raft.watch(*tables) as changes:
             jobs = WorkQueue(self._node.tasks, "failover")
@@ -254,7 +254,7 @@ class Failover:
             self._jobs.request(_START, id, partial(self._takeovers.start, is_due=is_due))
 
     async def receive(self, request: ReplicaRequest) -> None:
-        """Update this member's replicas of a group. Raises NodeError or DriverError."""
+        """As the standby, update this member's replicas of a group of instances. Raises NodeError or DriverError."""
         await self._node.wait_until_ready()
         if request.transfer.move:
             await self.move_recovery.finish_departures(request.replicas)
@@ -349,21 +349,27 @@ class Failover:
         await self.replication.replicate(id)
 
     def errors(self, id: str) -> list[str]:
-        """Describe the work for an instance that keeps failing on this member."""
+        """Describe the failover and replication jobs of an instance that keep failing on this member."""
         errors = self._jobs.errors if self._jobs else {}
         return [f"failed to {job.action} the instance: {error}" for job, error in errors.items() if job.id == id]
 
     def failing(self) -> set[str]:
-        """Return the IDs of the instances with a lasting error. Waiting for another member is not an error."""
+        """Return the IDs of the instances whose failover or replication jobs keep failing on this member.
+
+        Waiting for another member does not count as a failure.
+        """
         lasting = self._node.tasks.statuses["failover"].errors
         return {job.id for job in self._jobs.errors if job in lasting} if self._jobs else set()
 
     def is_settling(self, id: str) -> bool:
-        """Return whether an instance has only just been taken over, so that its new replica is not due yet."""
+        """Return whether an instance has failed over so recently that it is not expected to have a new replica yet."""
         return self._jobs is not None and self._jobs.has(_SETTLE, id)
 
     def awaits_replica(self, id: str) -> bool:
-        """Return whether an instance or its group has only just been protected or changed, and nothing has failed."""
+        """Return whether it is normal that an instance has no complete replica yet.
+
+        That is so if the instance or its group has only just been protected or changed, and nothing has failed.
+        """
         return self._jobs is not None and self._jobs.has(_AWAIT_REPLICA, id) and not self.errors(id)
 
     async def _end_settling(self, _id: str) -> None:
@@ -371,7 +377,7 @@ class Failover:
 
     @property
     def has_protected_instances(self) -> bool:
-        """Whether `shut_down` will have other members fetch data or instances from this one."""
+        """Whether this member has protected instances, which other members will need to fetch during `shut_down`."""
         return bool(self._eligible)
 
     def _with_newer_data(self) -> set[str]:
@@ -387,11 +393,16 @@ class Failover:
         }
 
     async def prepare_restart(self) -> None:
-        """Let the instances run until the next daemon process, and keep them from failing over to older data."""
+        """Prepare the protected instances for a restart of the daemon.
+
+        They keep running until the next daemon process starts, and do not fail over to older data in the meantime.
+        """
         await self.lease.announce_stop(self._with_newer_data(), self._node.settings.number(HEALING_RESTART_GRACE))
 
     async def disown(self) -> list[str]:
-        """Cancel the start of the instances that may have failed over, after the cluster has excluded this member.
+        """After the cluster has excluded this member, keep its protected instances from starting.
+
+        They may have failed over, and be running elsewhere.
 
         Returns:
             The IDs of these instances, for `db.keep_stopped`.
@@ -408,7 +419,10 @@ class Failover:
         return ids
 
     async def shut_down(self, stop_all: Callable[[Callable[[str], None]], Awaitable[None]]) -> None:
-        """Stop the instances, replicate and hand over each protected one as soon as it has stopped, and stop the fence.
+        """Stop this member's instances for a host shutdown, and fail over the protected ones.
+
+        Each protected instance is replicated and fails over as soon as it has stopped. The fence process is stopped
+        last.
 
         Args:
             stop_all: Stops this member's instances, and calls its argument with the ID of each.

@@ -1,4 +1,7 @@
-"""On the leader, expire the leases of silent members, and fail over their instances and those on failed pools."""
+"""On the leader, detect members that have stopped responding, and fail over their instances.
+
+Instances whose storage pool has failed are failed over too.
+"""
 
 import math
 import time
@@ -56,7 +59,10 @@ class ColdStart:
         self._seen: set[int] = set()
 
     def observe(self, now: float, has_quorum: bool, ages: Mapping[int, float]) -> None:
-        """Note the state of the cluster. `ages` has the seconds since each member's last heartbeat."""
+        """Note which members have been seen since the cluster came up.
+
+        `ages` has the seconds since each member's last heartbeat.
+        """
         if not has_quorum:
             self._lost_at = now if self._lost_at is None else self._lost_at
             return
@@ -67,12 +73,15 @@ class ColdStart:
         self._seen |= {member for member, age in ages.items() if age < now - self._up_at}
 
     def is_awaited(self, member: int, now: float, grace: float) -> bool:
-        """Return whether a member is missing since a cold start that was less than `grace` seconds ago."""
+        """Return whether a member may still be booting after the whole cluster was down.
+
+        That is so if the cluster came up less than `grace` seconds ago, and the member has not been seen since.
+        """
         return member not in self._seen and now - self._up_at < grace
 
 
 async def run(node: Node, raft: RaftNode) -> None:
-    """Watch the leases until cancelled."""
+    """Watch for members that stop responding, and start the failover of their instances, until cancelled."""
     timer = lease_db.ExpiryTimer()
     cold_start = ColdStart()
     attempts: dict[str, float] = {}

@@ -30,7 +30,10 @@ _POLL_INTERVAL = 30.0
 
 
 class PlannedMoves:
-    """The `Replicator` of moves, and the expiry of the replicas that they leave behind."""
+    """Transfers volumes for moves by replicating them, and later deletes the replicas that moves leave behind.
+
+    Implements `Replicator`.
+    """
 
     def __init__(self, node: Node, storage: Storage, replication: Replication) -> None:
         self._node = node

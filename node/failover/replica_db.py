@@ -54,7 +54,7 @@ def replicated_ids(view: View, instances: Iterable[Expanded]) -> list[str]:
 
 
 def parts_of(view: View, id: str, *, incomplete: bool = False) -> list[VolumeRef]:
-    """Return the snapshots of a volume, oldest first, followed by the volume.
+    """Return the snapshots of a volume, oldest first, followed by the volume itself.
 
     Args:
         incomplete: Include the snapshots that are being created or deleted.
@@ -79,7 +79,10 @@ def parts_of(view: View, id: str, *, incomplete: bool = False) -> list[VolumeRef
 
 
 def users_of(view: View, id: str) -> Sequence[Expanded]:
-    """Return the instance that has a root volume, or the instances other than one-offs that attach a custom volume."""
+    """Return the instances that use a volume: the owner of a root volume, or those that attach a custom volume.
+
+    One-off containers from `compose run` are left out.
+    """
     if view.get(INSTANCES, id):
         return [expand(view, id)]
     with suppress(NotFound):
@@ -88,19 +91,28 @@ def users_of(view: View, id: str) -> Sequence[Expanded]:
 
 
 def replicated_together(view: View, instance: Expanded) -> list[Expanded]:
-    """Return an instance and the others of its group that have failover. The first instance's job replicates all."""
+    """Return the protected instances that are replicated together with an instance, including that instance.
+
+    The replication job of the first instance in the result replicates all of them.
+    """
     group = groups.of(view, instance)
     return [other for other in group if other is instance or failover_policy.is_eligible(view, other.id)]
 
 
 def file_keys(config: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the keys that describe the files of an instance. An application's old files need their own entry point."""
+    """Return the configuration keys of an instance that belong to its files, and so must match its replica.
+
+    For example, an application that fails over to older files needs the entry point of those files.
+    """
     image_keys = (key for key in config if key.startswith(("image.", "volatile.base_image")))
     return (*_FILE_KEYS, *(image_keys if is_application(config) else ()))
 
 
 def file_state(view: View, volume: VolumeRef, get_instance: Callable[[str], Expanded]) -> dict[str, str]:
-    """Return the configuration keys that describe the files of a volume. A snapshot has none."""
+    """Return the configuration keys that belong to a volume's files, and so are stored with its replica.
+
+    The result is empty for a snapshot.
+    """
     if volume.kind.is_snapshot:
         return {}
     if volume.kind is Kind.CUSTOM:
@@ -121,7 +133,7 @@ def missing_volume(view: View, ids: Iterable[str], replicas: Mapping[str, Replic
 
 @dataclass(frozen=True)
 class GroupReplica:
-    """The complete replicas that a member keeps for the failover of a group.
+    """The complete replicas that one member has of the volumes of instances that fail over together.
 
     Attributes:
         replicas: Their records, by volume ID.
@@ -139,7 +151,10 @@ class GroupReplica:
 
     @property
     def is_outdated(self) -> bool:
-        """Whether any of the replicas is outdated."""
+        """Whether any of the replicas is outdated, such as one from before the last failover.
+
+        An outdated replica is never used for an automatic failover.
+        """
         return any(replica.is_outdated for replica in self.replicas.values())
 
     @property
@@ -154,7 +169,7 @@ class GroupReplica:
 
 
 def group_replicas(view: View, group: Sequence[Expanded]) -> list[GroupReplica]:
-    """Return the replicas of a group on other members than its own, newest first."""
+    """Return the replicas that other members have of a group of instances, newest first."""
 
     def find() -> list[GroupReplica]:
         ids = replicated_ids(view, group)
@@ -175,10 +190,10 @@ def standby_of(view: View, id: str) -> int | None:
 
 
 def leading_volume(view: View, ids: Sequence[str]) -> str:
-    """Return the volume that decides the standby for all of a group's volumes `ids`.
+    """Return the volume whose standby is used for all of the volumes `ids`, which are replicated together.
 
-    This is the volume with the most users. An instance that joins the group then follows the existing standby, and the
-    other instances keep their replicas.
+    This is the volume that the most instances use. An instance that joins the group then follows the existing standby,
+    and the other instances keep their replicas.
     """
     return max(ids, key=lambda id: (standby_of(view, id) is not None, len(users_of(view, id))))
 
@@ -238,7 +253,7 @@ class Transfer:
     move: str = ""
 
     def is_allowed(self, view: View, ids: Iterable[str]) -> bool:
-        """Return whether the sender still has the instances and the volumes `ids`.
+        """Return whether a replication may go on, because its sender still has the instances and the volumes `ids`.
 
         The instances must also be in the move that this transfer belongs to, or in no move if it belongs to none.
         """
@@ -250,13 +265,13 @@ class Transfer:
         return all(self.move == (record.operation if record.phase == "moving" else "") for record in records)
 
     def check(self, view: View, ids: Iterable[str]) -> None:
-        """Raise NodeError unless `is_allowed`."""
+        """Raise NodeError if this replication may not go on (see `is_allowed`)."""
         if not self.is_allowed(view, ids):
             raise NodeError("The move has been aborted" if self.move else "The instance has been moved or deleted")
 
 
 def assign_standby(tx: Tx, transfer: Transfer, ids: Collection[str]) -> None:
-    """Make the standby of a transfer the member to which some volumes are replicated. Raises NodeError."""
+    """Record the receiver of a replication as the standby of some volumes. Raises NodeError."""
     transfer.check(tx, ids)
     for id in ids:
         replicas = replicas_of(tx, id)
@@ -288,7 +303,7 @@ def current_replicas(view: View, transfer: Transfer, ids: Collection[str]) -> di
 
 
 def put_replicas(tx: Tx, transfer: Transfer, replicas: Mapping[str, Replica]) -> None:
-    """Record what a standby has, by volume ID. A complete replica replaces those on other members.
+    """Record the replicas that a standby now has, by volume ID. A complete replica replaces those on other members.
 
     Raises:
         NodeError: A volume has another owner or another standby by now.
@@ -312,7 +327,7 @@ def _replace_others(tx: Tx, id: str, standby: int) -> None:
 
 
 def evacuated_from(view: View, id: str) -> set[int]:
-    """Return the IDs of the evacuated members to which the users of a volume will return."""
+    """Return the IDs of the evacuated members to which the instances that use a volume will return."""
     return {user.status.evacuated_from for user in users_of(view, id)}
 
 
@@ -327,7 +342,10 @@ def has_protected_user(view: View, id: str) -> bool:
 
 
 def is_wanted_as_standby(view: View, id: str, member: int) -> bool:
-    """Return whether a member that a failover has left is a volume's configured standby, or the volume has none yet."""
+    """Return whether the old member of a failover should become a volume's standby.
+
+    It should if it is the configured standby, or if the volume has no standby yet.
+    """
     original = original_of(view, id)
     if original is None or not has_protected_user(view, id):
         return False
@@ -337,7 +355,10 @@ def is_wanted_as_standby(view: View, id: str, member: int) -> bool:
 
 
 def common_bases(view: View, id: str) -> dict[int, list[Copy]]:
-    """Return, by member ID, the copies from before a volume's failover from which a future standby can catch up."""
+    """Return, by member ID, the copies of a volume that other members have kept from before its failover.
+
+    If such a member becomes the standby, it needs only the changes since those copies.
+    """
     replicas = replicas_of(view, id).items()
     bases = [(member, replica) for member, replica in replicas if replica.serves_failover and replica.is_outdated]
     for table, member, _key, left in divergences(view):
@@ -351,12 +372,18 @@ def common_bases(view: View, id: str) -> dict[int, list[Copy]]:
 
 
 def common_copies(view: View, id: str) -> list[Copy]:
-    """Return all copies of `common_bases`. The volume's member keeps them as the parents of the next transfer."""
+    """Return the copies of a volume that other members have kept from before its failover (see `common_bases`).
+
+    The volume's member keeps them too, as the base for its next incremental transfer.
+    """
     return [copy for copies in common_bases(view, id).values() for copy in copies]
 
 
 def exchange_roles(tx: Tx, id: str, source: int, target: int) -> bool:
-    """Record that the replica of a moved volume has become the original. Return whether the source keeps one."""
+    """Record that a volume has moved to its standby, whose replica thereby becomes the original.
+
+    Returns whether the old member keeps its data as a replica.
+    """
     replicas = replicas_of(tx, id)
     replica = replicas.pop(target, None)
     if replica is None or replica.state != "current":

@@ -60,7 +60,10 @@ from lxdnode.node.store.tables import View
 logger = structlog.get_logger(__name__)
 PATH = "/internal/replicas"
 SENT = "sent-"
-"""Prefix of the set of copies that a volume's own member keeps, and of that set's lock. The volume's ID follows."""
+"""Prefix of the name under which a member stores the copies of a volume that it has sent to the standby.
+
+The volume's ID follows the prefix. The lock of those copies has the same name.
+"""
 _REPLICATION = "replication-"
 """Prefix of the lock that lets one replication of a volume wait for another, before it locks any instance."""
 _VERIFY_AFTER = 300.0
@@ -74,7 +77,7 @@ _CONFLICTS = (Effect.REPLACES_FILES, Effect.SNAPSHOTS)
 
 
 class Interrupted(NodeError):
-    """A replication gave way to another operation, such as the instance's deletion."""
+    """A replication was aborted because another operation, such as a deletion, needed the instance."""
 
 
 class _Rejected(NodeError):
@@ -86,7 +89,7 @@ class _Rejected(NodeError):
 
 
 class ReplicaRequest(msgspec.Struct):
-    """Request from the member of a group, asking the standby to update its replicas.
+    """Request from the member that runs a group of instances, asking their standby to update its replicas.
 
     Attributes:
         replicas: What the standby has afterwards, by volume ID.
@@ -142,21 +145,27 @@ class _Offer:
 
 
 def replicas_in(storage: Storage, pool: str) -> Replicas:
-    """Return the replicas in a pool, or raise NodeError if it is not ready or cannot replicate."""
+    """Return the storage driver's interface to the replicas in a pool.
+
+    Raises NodeError if the pool is not ready, or does not support replication.
+    """
     if (replicas := registry.replicas_of(storage.driver(pool))) is None:
         raise NodeError(f'Storage pool "{pool}" does not support replication')
     return replicas
 
 
 def all_replicas(storage: Storage) -> list[Replicas]:
-    """Return the replicas in each mounted pool that can have any."""
+    """Return the storage driver's interface to the replicas of each mounted pool that supports replication."""
     return [replicas for driver in storage.mounted_drivers() if (replicas := registry.replicas_of(driver))]
 
 
 async def prune_all(
     storage: Storage, set_name: str, reason: deletions.Reason, kept: Collection[str] = (), volume: Volume | None = None
 ) -> None:
-    """Delete the copies of a set in all pools, except those whose names are in `kept`. `volume` is for the log."""
+    """Delete a volume's replication copies in all pools, except those whose names are in `kept`.
+
+    The copies are selected by the name under which they are stored (see `SENT`). `volume` is only used in log messages.
+    """
     for driver in storage.mounted_drivers():
         if replicas := registry.replicas_of(driver):
             async with storage.mount_lock(driver.pool):  # The pool may be deleted right after its last instance.
@@ -167,14 +176,14 @@ async def prune_all(
 async def prune_set(
     storage: Storage, set_name: str, pools: Iterable[str], kept: Collection[Copy], reason: deletions.Reason
 ) -> None:
-    """Delete the copies of a set in some pools, except those in `kept`."""
+    """Delete a volume's replication copies in the given pools, except those whose names are in `kept`."""
     for pool in pools:
         names = {copy.name for copy in kept if copy.volume.pool == pool}
         await deletions.prune_replicas(replicas_in(storage, pool), set_name, names, reason)
 
 
 def pools_of(view: View, *replicas: Replica) -> set[str]:
-    """Return the names of the pools in which replicas have copies, except those that have been deleted."""
+    """Return the names of the pools in which some replicas are stored. Pools that have been deleted are left out."""
     pools = {copy.volume.pool for replica in replicas for copy in replica.copies}
     return {pool for pool in pools if failover_policy.is_replicated(view, pool)}
 
@@ -198,7 +207,7 @@ class Replication:
         self._progress = defaultdict[str, _Progress](_Progress)
 
     def begin_reports(self) -> None:
-        """Have this member's heartbeats carry a `freshness.Report` from now on."""
+        """Begin to report the state of replication to the other members, with each of this member's heartbeats."""
         self._node.members.own_replication_report = partial(self._report, time.time())
 
     def _report(self, since: float) -> bytes:
@@ -215,7 +224,11 @@ class Replication:
         return msgspec.msgpack.encode(freshness.Report(since, confirmed, durations, problems))
 
     def forget_progress(self, id: str) -> None:
-        """Stop reporting on an instance that is no longer the first of a replicated group."""
+        """Stop reporting the replication progress of an instance.
+
+        Progress is reported only for the first instance of each group, so call this when the instance is no longer that
+        one.
+        """
         self._progress.pop(id, None)
 
     def _group(self, id: str) -> list[Expanded]:
@@ -232,7 +245,10 @@ class Replication:
         return [id for id in ids if all(user.project == group[0].project for user in replica_db.users_of(view, id))]
 
     async def refresh(self, id: str) -> None:
-        """Like `replicate`, but if the group has not changed, only confirm its replicas, which needs no locks."""
+        """Bring the replicas of an instance's group up to date, but skip the transfer if no volume has changed.
+
+        In that case the replicas are only confirmed as current, which needs no locks. Otherwise this calls `replicate`.
+        """
         group = self._group(id)
         progress = self._progress[group[0].id]
         try:
@@ -320,7 +336,7 @@ class Replication:
                 transferred.
 
         Returns:
-            Their `taken_at`.
+            The Unix time at which the replicas were taken.
         """
         node = self._node
         group = self._group(id)
@@ -434,14 +450,17 @@ class Replication:
 
     @asynccontextmanager
     async def preempted(self, volumes: Collection[str]) -> AsyncIterator[None]:
-        """Abort the replication of volumes that are leaving, and lock their parent copies."""
+        """Abort the replication of volumes that are leaving this member, and keep it paused during the block.
+
+        This locks the copies on which the volumes' incremental transfers are based.
+        """
         for scope in filter(None, map(self._running.get, volumes)):
             scope.cancel()
         async with self._parents_locked(volumes):
             yield
 
     async def replicate_for_move(self, transfer: Transfer, volumes: Collection[str]) -> float:
-        """Like `replicate`, but as a pass of a move, which has locked the instances and the volumes."""
+        """Replicate volumes to the target of a move. The move must have locked the instances and the volumes."""
         node = self._node
 
         async def attempt(in_full: Collection[str]) -> float:
@@ -609,7 +628,7 @@ class Replication:
             raise
 
     async def stream(self, id: str, name: str) -> AsyncGenerator[bytes, None]:
-        """Yield the stream of a volume's copy that the standby has been asked to fetch."""
+        """Yield the btrfs or ZFS send stream for a copy of a volume that the standby has been asked to fetch."""
         offer = self._offers.get(id)
         if offer is None or name not in offer.request.parents:
             raise NodeError("This replication was aborted")
@@ -626,12 +645,14 @@ class Replication:
                     yield block
 
     async def volumes_with_parents(self) -> set[str]:
-        """Return the IDs of the volumes for which this member keeps parent copies."""
+        """Return the IDs of the volumes for which this member keeps copies as the base of incremental transfers."""
         sets = [name for replicas in all_replicas(self._storage) for name in await replicas.sets()]
         return {name.removeprefix(SENT) for name in sets if name.startswith(SENT)}
 
     async def delete_parents(self, id: str) -> bool:
-        """Delete the parent copies of a volume that this member no longer replicates, unless they have another use.
+        """Delete the base copies for incremental transfers of a volume that this member no longer replicates.
+
+        Copies that have another use are kept.
 
         Returns:
             False if that has to wait for the end of a move.
@@ -659,7 +680,7 @@ class Replication:
         return [copy for copy in kept if not copy.volume.kind.is_snapshot]
 
     async def is_unchanged(self, volume: VolumeRef, name: str, *, is_final: bool) -> bool:
-        """Return whether a volume has the same files as its parent copy `name`.
+        """Return whether a volume still has the same files as its copy `name`, which was taken for replication.
 
         Args:
             is_final: The copy was captured after its instance had stopped. The pool's own record of changes is then

@@ -40,7 +40,10 @@ from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)
 RECEIVED = "received-"
-"""Prefix of the set of copies that makes up a volume's replica, and of that set's lock. The volume's ID follows."""
+"""Prefix of the name under which a standby stores the copies that make up a volume's replica.
+
+The volume's ID follows the prefix. The lock of those copies has the same name.
+"""
 
 
 class Standby:
@@ -200,7 +203,7 @@ class Standby:
         return self._node.store.view().get(REPLICAS, str(self._node.member), id)
 
     async def check_present(self, id: str) -> None:
-        """Check that this member really has each copy that is named in the record of its replica of a volume."""
+        """Raise NodeError if the database lists a part of a volume's replica that is missing on this member."""
         replica = self.record(id) or Replica()
         present = await self._names(id, pools_of(self._node.store.view(), replica))
         if replica != (self.record(id) or Replica()):  # A replication has just replaced them.
@@ -210,7 +213,7 @@ class Standby:
         return None
 
     async def check_names_free(self, volumes: Iterable[VolumeRef]) -> None:
-        """Check that this member has no data under the names of some volumes."""
+        """Raise NodeError if this member already has other data under the name of one of the given volumes."""
         if taken := await self._find_taken(volumes):
             location = self._storage.driver(taken.pool).location(taken.on_host)
             raise NodeError(
@@ -236,10 +239,10 @@ class Standby:
                 await replicas_in(self._storage, part.pool).promote(RECEIVED + id, name, part.on_host)
 
     async def dispose(self, id: str) -> None:
-        """Delete a replica that is no longer needed, once the volume's member has confirmed the original.
+        """Delete a replica that is no longer needed, once the volume's member has confirmed that it has the original.
 
-        If the volume's record was dropped with its member, the replica may be the only data left. It then becomes
-        an orphaned volume, which `lxd-node adopt` recovers.
+        If the volume's record was dropped with its member, the replica may be the only data left. It then becomes an
+        orphaned volume, which `lxd-node adopt` recovers.
         """
         node = self._node
 
@@ -358,9 +361,10 @@ class Standby:
 
 
 async def keep_as_replica(storage: Storage, id: str, replica: Replica) -> None:
-    """Turn the parent copy and the snapshots of a volume that has left this member into a replica. Can be repeated.
+    """Turn what is left of a volume that has moved away from this member into a replica.
 
-    The caller holds the locks of both sets.
+    The replica consists of the volume's snapshots and its last replicated copy. The caller must hold the volume's
+    `SENT` and `RECEIVED` locks. This can be repeated.
 
     Raises:
         NodeError, DriverError, OSError: A copy or snapshot is missing, or a pool has failed.
@@ -392,7 +396,7 @@ def _with_only(replica: Replica, names: Collection[str]) -> Replica:
 
 
 def missing_interface(instance: Expanded) -> str:
-    """Return an `obstacle` if this host lacks the parent interface of one of an instance's NICs, or else ""."""
+    """Return why an instance could not start here because the host lacks a NIC's parent interface, or ""."""
     for name, device in instance.devices.items():
         parent = device.get("parent") if device.get("type") == "nic" else None
         if parent and not Path("/sys/class/net", parent).exists():

@@ -30,7 +30,7 @@ _SIMILAR_ROOM = 0.9
 def choose_standby(node: Node, group: Sequence[Expanded], volume: str, refusing: Collection[int] = ()) -> int:
     """Return the member to which a group is to be replicated.
 
-    In order of preference, this is the target of a pending handover, the configured standby if it is usable, the
+    In order of preference, this is the target of a pending failover, the configured standby if it is usable, the
     current standby, or the best other member.
 
     Args:
@@ -128,7 +128,9 @@ def _awaited_source(node: Node, group: Sequence[Expanded], volume: str, candidat
 
 
 def roomiest(spaces: Mapping[int, Space], most_needed: int) -> set[int]:
-    """Return the members that certainly have room for a copy of unknown size, or else those that have the most room.
+    """Return the members that are most likely to have room for a replica whose size is unknown.
+
+    These are the members that certainly have room or, if there are none, those with the most free space.
 
     Args:
         spaces: The space of a pool, by member ID.

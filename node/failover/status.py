@@ -106,7 +106,7 @@ class FailoverStatus(msgspec.Struct):
 
 
 def interval(group: Iterable[Expanded]) -> int:
-    """Return the seconds between the replications of a group: the shortest interval of its instances."""
+    """Return the replication interval of a group of instances in seconds: the shortest that any of them has."""
     return min(int(instance.config.get(FAILOVER_INTERVAL) or DEFAULT_FAILOVER_INTERVAL) for instance in group)
 
 
@@ -122,7 +122,7 @@ def requested(view: View, member: int | None = None) -> Iterator[Expanded]:
 
 
 def status_of(view: View, instance: Expanded, members: Members) -> FailoverStatus:
-    """Return the protection of an instance that asks for failover."""
+    """Return the failover status, such as `Protected` or `Degraded`, of an instance with `cluster.failover=true`."""
     owner = instance.record.member
     status = FailoverStatus(
         instance.name, instance.project, name_of(view, owner), stack=stacks.name_of(instance.record)
@@ -242,7 +242,10 @@ def _service_problem(view: View, instance: Expanded) -> tuple[str, str]:
 
 
 def is_down(view: View, instance: Expanded, members: Members) -> bool:
-    """Return whether an instance should run, but is fenced, has lost its pool, keeps crashing or has not started."""
+    """Return whether a protected instance should be running, but is not.
+
+    Its member or its pool may have failed, it may keep crashing, or it may not have started yet.
+    """
     if _service_problem(view, instance)[0] in ("Down", "Restarting"):
         return True
     owner = instance.record.member

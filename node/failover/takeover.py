@@ -1,4 +1,7 @@
-"""Take over instances from a member that has released them or whose lease has expired, and start them."""
+"""The new member's side of a failover: take over instances that have stopped on their old member, and start them.
+
+The old member has either confirmed the stop, or its lease has expired.
+"""
 
 import time
 from collections import Counter
@@ -74,7 +77,7 @@ class Takeovers:
         self._failed_starts = Counter[str]()
 
     async def commit(self, id: str) -> None:
-        """Commit the takeover of an instance's group, if the instance is assigned or handed over to this member."""
+        """Make this member the owner of an instance's group in the database, if the instance is to fail over to it."""
         node = self._node
         view = node.store.view()
         if view.get(INSTANCES, id) is None:
@@ -88,7 +91,10 @@ class Takeovers:
                 await (self._take_with_copy if pending.copy else self._take_from_member)(id, pending)
 
     async def finish(self, id: str) -> Sequence[str]:
-        """Create the volumes for this member's takeover of a given instance or volume, and return the instances."""
+        """Create the volumes of the instances that have failed over to this member, and return those instances.
+
+        The failover is identified by one of its instances or volumes.
+        """
         node = self._node
         key = takeover_of(node.store.view(), id)
         takeover = node.store.view().get(TAKEOVERS, key)
@@ -251,12 +257,14 @@ class Takeovers:
             self._storage.link_all(volume.pool, volume.name)
 
     async def start(self, id: str, is_due: Callable[[str], bool]) -> None:
-        """Start an instance of this member that was running before its failover, or before it was fenced.
+        """Start a protected instance that was running before its failover, or before it was killed for lack of a lease.
 
-        After a failover, an instance that keeps failing to start is handed over to a member that has not tried yet.
+        If the instance keeps failing to start after a failover, it fails over again, to a member that has not tried
+        yet.
 
         Args:
-            is_due: Returns whether this is also called for the instance with an ID. Those of a group start in order.
+            is_due: Returns whether the instance with a given ID is due to start too. The instances of a group start in
+                order.
         """
         node = self._node
 

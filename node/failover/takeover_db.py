@@ -1,4 +1,7 @@
-"""The two transactions of a takeover, and the data from which it starts a group of instances."""
+"""The two transactions with which a member takes over a group of instances in a failover.
+
+This module also selects the data from which the instances start.
+"""
 
 import time
 import uuid
@@ -56,13 +59,18 @@ from lxdnode.node.store.tables import Tx, View
 
 
 def requested_copy(view: View, id: str, member: int) -> str:
-    """Return the `copy` of the handover by which a member is to take over an instance, or ""."""
+    """Return the older copy that an administrator has chosen for an instance's failover to a member, or "".
+
+    This is the `copy` field of the pending failover request.
+    """
     handover = pending_handover(view, id)
     return handover.copy if handover and handover.target == member else ""
 
 
 def chosen_data(view: View, member: int, choice: str) -> dict[str, Divergence]:
-    """Return, by key, the diverged data that the `copy` of a handover names, and that of the rest of its group.
+    """Return the records of the diverged data that an administrator has chosen for a forced failover, by key.
+
+    The result covers all instances of the group.
 
     Raises:
         NodeError: The named data is gone.
@@ -77,10 +85,12 @@ def chosen_data(view: View, member: int, choice: str) -> dict[str, Divergence]:
 
 
 def data_to_start(view: View, ids: Collection[str], member: int, choice: str) -> dict[str, Replica]:
-    """Describe, by volume ID, the data from which a member would create some volumes. Diverged copies have no names.
+    """Describe, by volume ID, the replicas or diverged data from which a member would create volumes in a failover.
+
+    Copies in diverged data have an empty name.
 
     Args:
-        choice: The `copy` of the handover, or "".
+        choice: The older copy that an administrator has chosen (see `requested_copy`), or "".
 
     Raises:
         NodeError: The member lacks a volume, or its replica is outdated and was not chosen.
@@ -183,7 +193,9 @@ def take_over(
     lacks_room: bool = False,
     failed_at: float = 0.0,
 ) -> None:
-    """Make an instance's group and its volumes belong to the member at `host`, and record them as a `Takeover`.
+    """Commit a failover: assign an instance's group and its volumes to the member at `host`.
+
+    A `Takeover` record lists the instances and volumes until the failover is finished.
 
     The records are rolled back to what the member's replicas have, as far as they describe files. The member must then
     provide the volumes, and call `finish`.
@@ -289,7 +301,9 @@ def _leave_behind(tx: Tx, plan: _Plan, now: float) -> tuple[str, ...]:
 
 
 def is_passed_over(replica: Replica, common: Replica, *, is_chosen: bool) -> bool:
-    """Return whether a replica may hold data that a volume lacks after a failover from a descendant of `common`.
+    """Return whether a replica must be kept after a failover, because it may have writes that the volume now lacks.
+
+    The volume was created from data that descends from the copy `common`.
 
     Args:
         is_chosen: An administrator has chosen the data. The other copies on offer are then kept, even older ones.
@@ -477,7 +491,7 @@ def _add_events(tx: Tx, instance: Expanded, target: int, reason: str, current_at
 
 
 def finish(tx: Tx, key: str, takeover: Takeover, fetched: Mapping[str, Divergence]) -> None:
-    """Record that the member of a takeover has all of its volumes, and no longer needs their replicas.
+    """Record that a failover is complete: the new member has all of the volumes, and no longer needs their replicas.
 
     Args:
         fetched: The records of the old member's volumes by key, if their files have replaced those of the replicas.

@@ -27,7 +27,7 @@ Each further refusal doubles that time.
 
 
 class Refused(NodeError):
-    """The standby has stopped a transfer because of its size.
+    """The standby has stopped a replication, because the data is too large for it.
 
     Attributes:
         most_free: If the standby lacks room, an upper bound of the free bytes in its pool without the transfer.
@@ -40,7 +40,7 @@ class Refused(NodeError):
 
 
 def check_not_refused(response: HttpResponse, standby: int, name: str) -> None:
-    """Raise Refused if the response of the member with an ID and a name says that a transfer does not fit."""
+    """Raise Refused if a standby's response says that a replication does not fit into its pool or size limit."""
     if response.status == HTTPStatus.INSUFFICIENT_STORAGE:
         most_free, _, pool = response.decode(dict[str, Any])["error"].partition(" ")
         message = (
@@ -70,7 +70,7 @@ class _Shortage:
 
 
 class TransferFailures:
-    """The recent failures of one group's transfers."""
+    """Remembers the recent failures to replicate one group of instances, and which members had no room for it."""
 
     def __init__(self) -> None:
         self._count = 0
@@ -80,7 +80,7 @@ class TransferFailures:
         """By the ID of each member that has had no room for its last transfer."""
 
     def note_success(self) -> None:
-        """Note that the replicas have been found or made current."""
+        """Record that the replicas are up to date, whether or not that took a transfer."""
         self._count = 0
         self._refusal = None
 
@@ -89,11 +89,14 @@ class TransferFailures:
         self._count += 1
 
     def note_acceptance(self, member: int) -> None:
-        """Note that a member has had room for a transfer."""
+        """Record that a member had enough free space for a replication."""
         self._shortages.pop(member, None)
 
     def note_refusal(self, refusal: Refused, spaces: Mapping[str, Space], started: float, now: float) -> None:
-        """Note a refused transfer. `spaces` has the standby's pools by name, as they were when the transfer started."""
+        """Record that the standby has refused a replication because of its size.
+
+        `spaces` has the standby's pools by name, as they were when the transfer started.
+        """
         problem = refusal.problem
         pause = min((now - started) * _PAUSE_FACTOR, _MAX_PAUSE)
         self._refusal = Refused(problem, str(refusal))  # This keeps no traceback alive.
@@ -107,11 +110,11 @@ class TransferFailures:
             self._shortages[problem.member] = _Shortage(pool, free, now, exclusion)
 
     def has_lacked_room(self, member: int) -> bool:
-        """Return whether a member has had no room for its last transfer."""
+        """Return whether the last replication to a member failed for lack of free space."""
         return member in self._shortages
 
     def refusing(self, members: Members) -> set[int]:
-        """Return the IDs of the members that have had no room, and have gained no space since."""
+        """Return the IDs of the members that lacked the space for a replica, and have gained no free space since."""
         refusing = set()
         for member, shortage in self._shortages.items():
             space = members.pool_space(member).get(shortage.pool)
@@ -120,16 +123,22 @@ class TransferFailures:
         return refusing
 
     def excluded(self, members: Members, now: float) -> set[int]:
-        """Return the members from `refusing` that should not be tried again yet, even if no other member has room."""
+        """Return the members that lacked the space for a replica so recently that they should not be tried again yet.
+
+        This holds even if no other member has room.
+        """
         recent = {member for member, shortage in self._shortages.items() if now < shortage.at + shortage.exclusion}
         return recent & self.refusing(members)
 
     def recent_refusal(self, now: float) -> Refused | None:
-        """Return the refusal of the last transfer, unless it is time to repeat that transfer."""
+        """Return the error with which the standby refused the last replication, or None if it is time to try again."""
         return self._refusal if now < self._retry_at else None
 
     def problem(self, members: Members) -> Problem | None:
-        """Return the problem to report to the other members, or None. A lack of room ends when the pool gains space."""
+        """Return why the replication fails, for the report to the other members, or None if it does not fail.
+
+        A lack of space is no longer reported once the pool has gained space.
+        """
         problem = self._refusal.problem if self._refusal else None
         if problem and (problem.cause == "too large" or problem.member in self.refusing(members)):
             return problem

@@ -47,7 +47,10 @@ class HealthMonitor:
         self._watches: dict[InstanceHandle, _Watch] = {}
 
     def follow(self, live: InstanceHandle) -> None:
-        """Start, replace or end an instance's probes to match its applied configuration. The status is kept."""
+        """Start, replace or stop an instance's health check to match its current configuration.
+
+        The instance keeps its health status.
+        """
         check = check_of(live.applied)
         old = self._watches.get(live)
         if check == (old and old.check):

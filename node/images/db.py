@@ -114,7 +114,7 @@ def _files_reference(fingerprint: str) -> str:
 
 
 def find_in_any_project(view: View, fingerprint: str) -> Image:
-    """Return one of an image's records, for the fields that describe its files.
+    """Return an image's record from any project that has the image, for the fields that describe its files.
 
     Raises:
         NotFound: No project has the image.
@@ -236,7 +236,10 @@ def set_expiry(tx: Tx, project: str, prefix: str, expires_at: float) -> None:
 
 
 class Amendment(TypedDict):
-    """The options of a request to copy an image from another server. "", False and {} leave a field unchanged."""
+    """The changes to an image's record that a request to copy it from another server asks for.
+
+    The values "", False and {} leave a field unchanged.
+    """
 
     filename: str
     public: bool

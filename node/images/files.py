@@ -169,7 +169,7 @@ class IncomingImage:
 
     @asynccontextmanager
     async def finishing(self) -> AsyncIterator[ImageFiles]:
-        """Like `finish`, but let the block read the complete files while they are being flushed to disk."""
+        """Flush the received files to disk, while the block already reads them. See `finish` for the plain form."""
         await self._flush()
         with unwrap_exception_groups():
             async with trio.open_nursery() as nursery:

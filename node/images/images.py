@@ -31,7 +31,10 @@ T = TypeVar("T")
 
 
 class ImageIntent(msgspec.Struct):
-    """Intent record, keyed by fingerprint, for image files that have their final names but no database record yet."""
+    """Crash recovery record for image files that are stored under their final names, but not yet in the database.
+
+    These records are keyed by fingerprint.
+    """
 
 
 _INTENTS = StateKind("images", ImageIntent)
@@ -352,7 +355,7 @@ class Images:
         return next(iter(self._sources(fingerprint)), None)
 
     def redeem_secret(self, url: str, secret: str) -> bool:
-        """Return whether a secret issued by this member grants access to an image, and consume its token.
+        """Return whether a one-time secret from this member grants access to a private image, and use the secret up.
 
         The secret stays valid for a few more seconds, so that a client can fetch both the image's metadata and its
         files.

@@ -41,7 +41,7 @@ _STALL_TIMEOUT = 120.0
 
 @asynccontextmanager
 async def workspace(images: Path, access: Access | None = None) -> AsyncIterator[Skopeo]:
-    """Yield a `Skopeo` with a temporary directory below the directory `images`."""
+    """Yield a `Skopeo` for fetching OCI images, with a temporary working directory below the directory `images`."""
     directory = Path(await trio.Path(images).resolve(), f"{WORK_PREFIX}{uuid.uuid4()}")  # The symlink may change.
     try:
         for path in (images, directory):  # Only root may reach an image's setuid programs and device nodes.

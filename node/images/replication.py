@@ -28,7 +28,10 @@ _TRIGGERS = (IMAGES.name, PLACEMENTS.name, MEMBERS.name, MEMBER_SETTINGS.name, S
 
 
 class Shortfall:
-    """Computes which members should fetch an image, from the state of the cluster at one moment."""
+    """Computes which members should fetch an image so that the cluster has enough copies of it.
+
+    It works on the state of the cluster at one moment.
+    """
 
     def __init__(self, node: Node, view: View) -> None:
         self._view = view

@@ -386,8 +386,8 @@ def update(
 ) -> None:
     """Validate and store a new configuration for an instance.
 
-    A restored configuration leaves the instance's protection as it is. So does the configuration of the instance's
-    original, which also leaves its identity.
+    If the configuration comes from a restore, the instance keeps its current failover and backup settings. If it comes
+    from the instance that this one was copied from, the instance also keeps its UUID and other identifying settings.
 
     Args:
         is_restored: The instance had this configuration before, so the checks on new settings are skipped.
@@ -505,7 +505,10 @@ def record_rebuild(tx: Tx, id: str, image_keys: Mapping[str, str], architecture:
 
 
 def record_refresh(tx: Tx, id: str, source: str) -> None:
-    """Record the `volatile.uuid` of a refresh's source, so that `update` can recognize the source's settings."""
+    """Record the `volatile.uuid` of the instance from which a copy was refreshed.
+
+    `update` uses that UUID to recognize a configuration that comes from the source instance.
+    """
     status = expand(tx, id).status
     if status.refreshed_from != source:
         tx.put(STATUS, id, msgspec.structs.replace(status, refreshed_from=source))
@@ -603,7 +606,7 @@ def restore_snapshot(tx: Tx, id: str, snapshot: str, host: Host, *, stateful: bo
 
 
 def set_disk_idmap(tx: Tx, id: str, disk_map: str) -> None:
-    """Record the ID map by which a container's files are shifted on disk."""
+    """Record the UID/GID map that the owners of a container's files on disk currently follow."""
     if _get(tx.peek, id).type == CONTAINER:
         _update_volatile(tx, id, {"volatile.last_state.idmap": disk_map})
 

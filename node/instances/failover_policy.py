@@ -31,7 +31,10 @@ from lxdnode.node.store.tables import Tx, View
 
 
 def is_requested(view: View, instance: Instance) -> bool:
-    """Return whether an instance's expanded configuration asks for failover. This is cheaper than expanding it."""
+    """Return whether an instance or its profiles set `cluster.failover=true`.
+
+    This is cheaper than computing the instance's whole expanded configuration.
+    """
     return is_true(expanded_value(view, instance, FAILOVER))
 
 
@@ -44,12 +47,18 @@ def is_eligible(view: View, id: str) -> bool:
 
 
 def threshold(view: View) -> int:
-    """Return the seconds for which a member's failover lease is valid, or 0 if failover is switched off."""
+    """Return the seconds for which a member may run protected instances without reaching the cluster.
+
+    The result is 0 if failover is switched off.
+    """
     return int(value_of(view, 0, HEALING_THRESHOLD))
 
 
 def is_protected(view: View, id: str) -> bool:
-    """Return whether an instance is protected by failover, and so may run only while its member holds a lease."""
+    """Return whether an instance is protected, which means that it fails over if its member fails.
+
+    Such an instance may run only while its member is in contact with the cluster.
+    """
     return bool(threshold(view)) and is_eligible(view, id)
 
 
@@ -70,7 +79,10 @@ def pools_of(instance: Expanded) -> set[str]:
 
 
 def unencrypted_pool(view: View, group: list[Expanded], standby: int) -> str:
-    """Return a pool of a group's instances that is encrypted on their member but not on a standby, or ""."""
+    """Return the name of a pool in which a group's replica would lose its encryption, or "".
+
+    Such a pool is encrypted on the instances' member, but not on their standby.
+    """
 
     def find() -> str:
         owner = group[0].record.member
@@ -94,7 +106,10 @@ def should_run(instance: Expanded) -> bool:
 
 
 def needs_replica(view: View, instance: Expanded) -> bool:
-    """Return whether any volume of an instance's group is not on shared storage."""
+    """Return whether an instance needs a replica to fail over.
+
+    It does if it, or an instance that fails over with it, has a volume that is not on shared storage.
+    """
     if any(is_replicated(view, pool) for pool in pools_of(instance)):
         return True
     return any(is_replicated(view, pool) for other in groups.of(view, instance) for pool in pools_of(other))
@@ -218,7 +233,7 @@ def group_obstacle(view: View, instance: Expanded) -> str:
 
 
 def configured_standby(group: Iterable[Expanded]) -> str:
-    """Return the name of the standby that any instance of a group asks for, or ""."""
+    """Return the member name in `cluster.failover.standby` of any of the instances that fail over together, or ""."""
     return next(filter(None, (instance.config.get(FAILOVER_STANDBY) for instance in group)), "")
 
 

@@ -24,7 +24,11 @@ STOP_PRIORITY = "boot.stop.priority"
 
 
 def of(view: View, instance: Expanded) -> list[Expanded]:
-    """Return the instances in an instance's group, oldest first. This includes `instance` itself, in any phase."""
+    """Return the instances that move and fail over together with an instance, oldest first.
+
+    These form its group: they are in the same stack, or share local volumes. The result includes `instance` itself, in
+    any phase.
+    """
     if stacks.is_one_off(instance.record) or not (stacks.name_of(instance.record) or disks.local(view, instance)):
         return [instance]
     known = _known(view)
@@ -62,7 +66,7 @@ def _find(view: View, instance: Expanded) -> Mapping[str, Expanded]:
 
 
 def once(view: View, group: Sequence[Expanded], key: Hashable, compute: Callable[[], T]) -> T:
-    """Compute a fact about a whole group once per database view, and cache it with `View.cached`.
+    """Compute a value for a whole group of instances only once per database view, and cache it.
 
     Each instance of the group asks for the same fact, and a group can have hundreds of instances.
     """
@@ -139,7 +143,7 @@ def names(instances: Iterable[Expanded], *, without: Expanded | None = None) -> 
 
 
 def describe_tie(instance: Expanded, others: Sequence[Expanded]) -> str:
-    """Say why an instance is in one group with others, as a predicate such as `shares a volume with db`."""
+    """Say why an instance must stay with others, as the end of a sentence, such as `shares a volume with db`."""
     stack = stacks.name_of(instance.record)
     if stack and all(stacks.name_of(other.record) == stack for other in others):
         return f'is in the stack "{stack}" with {names(others)}'

@@ -40,7 +40,7 @@ class VolumeIntent(msgspec.Struct):
 
 
 class CheckpointIntent(msgspec.Struct):
-    """Intent record for a CRIU checkpoint that is being written.
+    """Crash recovery record for a checkpoint of an instance that is being written.
 
     Attributes:
         ends: The checkpoint is completely on disk, and the instance stops next.
@@ -66,7 +66,7 @@ class SnapshotIntent(msgspec.Struct):
 
 
 class RefreshIntent(msgspec.Struct):
-    """Intent record for refreshing an instance from its source.
+    """Crash recovery record for replacing an instance's files, in a refresh from its source or in a rebuild.
 
     Attributes:
         stage: ID of the pending snapshot that receives the instance's new files.
@@ -90,7 +90,7 @@ class RefreshIntent(msgspec.Struct):
 
 
 class UpdateIntent(msgspec.Struct, frozen=True, kw_only=True):
-    """Intent record for updating the image of an application container.
+    """Crash recovery record for updating the image of an application container.
 
     Attributes:
         phase: With `new`, the snapshots are complete and the files may differ from them. With `old`, the files are
@@ -112,12 +112,11 @@ class UpdateIntent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MoveIntent(msgspec.Struct):
-    """Intent record for an instance move. The local data is deleted if the instance ends up elsewhere.
+    """Crash recovery record for an instance's move. The local data is deleted if the instance ends up elsewhere.
 
     Attributes:
         side: Role of this member. With "take", the other member is offline and this one decides the outcome alone. With
-            "pool", the instance stays on this member and moves from `pool` to `target`, and the unused copy is
-            deleted.
+            "pool", the instance stays on this member and moves from `pool` to `target`, and the unused copy is deleted.
         operation: ID of the move operation that brought the data.
         volumes: The custom volumes that move along, and their snapshots.
         replicated: IDs of the volumes that move as replicas, which may include the root volume.
@@ -136,7 +135,7 @@ class MoveIntent(msgspec.Struct):
 
 @dataclass(frozen=True, kw_only=True)
 class IntentKind(StateKind[N]):
-    """One kind of intent record for an instance.
+    """One kind of crash recovery record (intent record), and how recovery treats the records of that kind.
 
     Attributes:
         survives_takeover: The work concerns data on this host, so it is recovered even if another member has taken the
@@ -170,12 +169,15 @@ def _owners(local_state: LocalState, kind: IntentKind[N]) -> dict[str, str]:
 
 
 def instances_with_intents(local_state: LocalState) -> set[str]:
-    """Return the IDs of the instances that have intent records left by a previous daemon process."""
+    """Return the IDs of the instances for which a previous daemon process has left crash recovery records."""
     return {id for kind in _KINDS for id in _owners(local_state, kind).values()}
 
 
 async def drop_taken_over_intents(local_state: LocalState, view: View, member: int) -> None:
-    """Delete the obsolete intent records of instances that were taken over while this member was offline."""
+    """Delete the crash recovery records that are obsolete because their instance has moved or failed over.
+
+    This concerns instances that another member took over while this member was offline.
+    """
     for kind in (kind for kind in _KINDS if not kind.survives_takeover):
         for name, id in _owners(local_state, kind).items():
             if (instance := view.get(INSTANCES, id)) is not None and instance.member != member:
@@ -183,7 +185,10 @@ async def drop_taken_over_intents(local_state: LocalState, view: View, member: i
 
 
 async def drop_orphaned_intents(local_state: LocalState, view: View) -> None:
-    """Delete the intent records whose recovery would remove the volumes of instances that `view` lacks."""
+    """Delete the crash recovery records that would remove the volumes of instances that the database does not know.
+
+    Those volumes are then kept as orphaned volumes.
+    """
     for kind in (kind for kind in _KINDS if kind.deletes_volume):
         for name, id in _owners(local_state, kind).items():
             if view.get(INSTANCES, id) is None:
@@ -250,7 +255,7 @@ def readable(node: Node, id: str) -> Instance:
 
 
 def instances_awaiting_recovery(node: Node) -> set[str]:
-    """Return the IDs of the instances that have intent records, or that attach a volume that has any."""
+    """Return the IDs of the instances that have a crash recovery record, or attach a volume that has one."""
     instances, volumes = node.sagas.unfinished_objects()
     ids = instances_with_intents(node.local_state) | set(instances)
     for volume in {*volumes_with_intents(node.local_state), *volumes}:
@@ -277,7 +282,10 @@ async def wait_for_recovery(node: Node, id: str) -> None:
 
 
 def has_replicated_move(local_state: LocalState, id: str) -> bool:
-    """Return whether a move is using this member's replica or parent copies of the volume with an ID."""
+    """Return whether a move is using this member's replication data for the volume with the given ID.
+
+    That data is either a replica, or the copies on which incremental transfers are based.
+    """
     return any(id in intent.replicated for _instance, intent in local_state.all(MOVES))
 
 
@@ -290,7 +298,10 @@ def departures(local_state: LocalState) -> set[str]:
 
 
 def is_receiving(node: Node) -> bool:
-    """Return whether a move to this member is in progress. Locks do not show that, as none is held between passes."""
+    """Return whether an instance is being moved to this member.
+
+    The instance's lock does not show that, because the lock is not held between the passes of the transfer.
+    """
     view = node.store.view()
     return any(
         (instance := view.get(INSTANCES, id)) and instance.operation == intent.operation

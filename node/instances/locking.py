@@ -61,7 +61,10 @@ async def locked(
 
 
 def check_lockable(node: Node, id: str, action: Action) -> Instance:
-    """Return an instance's record, or raise the errors of `locked` if its member or phase forbids `action`."""
+    """Return an instance's record, after checking that it is on this member and that its phase allows `action`.
+
+    Raises the same errors as `locked`.
+    """
     record = current(node, id)
     if record.phase not in _OTHER_PHASES.get(action, ()):
         check_created(record)

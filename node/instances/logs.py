@@ -60,7 +60,7 @@ def usage(directory: Path, view: View, project: str) -> int:
 
 
 class LogBudget:
-    """Admits recorded output within each project's `limits.logs` on this member."""
+    """Enforces each project's `limits.logs` on the recorded output that is written on this member."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -68,7 +68,7 @@ class LogBudget:
         """By project, the bytes at the last measurement plus those admitted since."""
 
     async def admit(self, project: str, size: int, *, measure: bool = False) -> None:
-        """Count `size` bytes that are about to be written, or raise Forbidden.
+        """Count `size` bytes of logs that are about to be written, or raise Forbidden if they exceed `limits.logs`.
 
         Args:
             measure: Measure the files even if the estimate is below the limit, because liblxc writes logs too.

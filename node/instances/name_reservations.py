@@ -47,7 +47,7 @@ def reserve(tx: Tx, id: str, name: str) -> None:
 
 
 def release(tx: Tx, id: str) -> None:
-    """Release the name that is reserved for an instance, if any."""
+    """Free the new name that is reserved for an instance's rename or move, if there is one."""
     if name := tx.find(_RESERVED_NAME_BY_ID, id):
         tx.release_name(_ID_BY_RESERVED_NAME, name)
         tx.release_name(_RESERVED_NAME_BY_ID, id)

@@ -16,12 +16,15 @@ from lxdnode.node.store.tables import View
 
 
 def is_beside(instance: Instance, one_off: Instance) -> bool:
-    """Return whether the one-off container `one_off` was started for the stack that `instance` belongs to."""
+    """Return whether `one_off`, a container from `compose run`, was started for the stack that `instance` is in."""
     return stacks.key_of(instance) == (one_off.project, one_off.config[STACK])
 
 
 def obstacle(view: View, instance: Expanded) -> str:
-    """Return why a one-off container may not run now, or "" if it may run or is not a one-off."""
+    """Return why a one-off container (from `compose run`) may not run now.
+
+    The result is "" if it may run, or if the instance is not a one-off container.
+    """
     if not stacks.is_one_off(instance.record):
         return ""
     stack = instance.record.config[STACK]

@@ -36,12 +36,12 @@ features if that message is absent. Field numbers above 1000 are lxd-node extens
 
 
 def new(name: str, **fields: Any) -> Any:
-    """Return a message of the named type."""
+    """Return a new protobuf message of the named type."""
     return _classes[f"lxdnode.{name}"](**fields)
 
 
 def parse(name: str, data: bytes) -> Any:
-    """Decode a message of the named type, or raise NodeError if it is invalid."""
+    """Decode a protobuf message of the named type, or raise NodeError if it is invalid."""
     message = new(name)
     try:
         message.ParseFromString(data)

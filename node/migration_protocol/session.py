@@ -114,7 +114,7 @@ class VolumeToSend:
 
 @dataclass(frozen=True)
 class StreamSource:
-    """How to send an instance as send streams.
+    """What the source of a migration needs in order to send an instance as btrfs or ZFS send streams.
 
     Attributes:
         format: Name of the stream format.
@@ -378,7 +378,7 @@ class Sink:
     """
 
     def __init__(self, sockets: MigrationSockets, report: ProgressCallback, *, live: bool = False) -> None:
-        """Initialize the sink. With `live`, it accepts a live migration."""
+        """Set up the receiving side of a migration. With `live`, it accepts a live migration."""
         self._sockets = sockets
         self._report = report
         self._live = live
@@ -478,7 +478,7 @@ class Sink:
             )
 
     async def subvolumes(self) -> list[Subvolume]:
-        """Return the send streams that will follow: the snapshots, oldest first, and then the instance.
+        """Return the list of send streams that the source will send: the snapshots, oldest first, then the instance.
 
         Each volume is followed by its nested subvolumes.
         """

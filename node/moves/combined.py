@@ -46,12 +46,12 @@ _INTENTS = StateKind("combined-moves", _Intent)
 
 
 def has_combined_move(local_state: LocalState, id: str) -> bool:
-    """Return whether an instance is in a combined move that has neither ended nor been undone."""
+    """Return whether an instance is in an unfinished move that changes several things, such as pool and project."""
     return any(intent.old.id == id for _key, intent in local_state.all(_INTENTS))
 
 
 class CombinedMoves:
-    """Runs the atomic steps of a move as a saga, which returns the instance to its former state unless all succeed."""
+    """Runs moves that take several steps, and undoes the completed steps if a later step fails."""
 
     def __init__(self, node: Node, lifecycle: Lifecycle, source: MoveSource) -> None:
         self._node = node
@@ -60,11 +60,13 @@ class CombinedMoves:
         self._saga = node.sagas.register(Saga(_INTENTS, self._undo, lambda intent: ([intent.old.id], [])))
 
     async def run(self, planned: Expanded, steps: Sequence[Step], requestor: str) -> None:
-        """Run the steps after which an instance is like `planned`. Only the last may change its member.
+        """Run the steps of a move, which give an instance the pool, project, name, settings and member of `planned`.
+
+        Only the last step may change the instance's member.
 
         Raises:
-            NodeError: A step has failed. After the first, the message says whether the earlier ones were undone, and
-                where the instance is.
+            NodeError: A step has failed. If it was not the first step, the message says whether the earlier steps were
+                undone, and where the instance is.
         """
         if len(steps) < 2:
             for step in steps:

@@ -50,7 +50,7 @@ class MoveAborted(NodeError):
 
 
 class VolumesChanged(NodeError):
-    """A moving instance attaches other volumes than those that its move has locked."""
+    """An instance's volumes have changed during its move, so they are no longer those that the move has locked."""
 
     def __init__(self, name: str) -> None:
         super().__init__(f'The volumes of instance "{name}" have changed during its move. Retry the move')
@@ -159,28 +159,34 @@ def complete(tx: Tx, id: str, name: str, operation: str, host: instance_db.Host,
 
 
 def record_received(tx: Tx, id: str, operation: str, member: int, volumes: Collection[str], taken_at: float) -> None:
-    """Record a `MoveCopy` of each of some volumes on the target of an instance's move. Raises MoveAborted."""
+    """Record that the target of an instance's move has received copies of some volumes. Raises MoveAborted."""
     _check_moving(_get(tx, id), operation)
     for volume in volumes:
         tx.put(MOVE_COPIES, str(member), MoveCopy(taken_at), volume)
 
 
 def record_left(tx: Tx, volumes: Collection[str], source: int, target: int) -> None:
-    """Record, in the commit of a move, that the source member's files of some volumes are now only a `MoveCopy`."""
+    """Record that the files of some volumes on the source member of a move are now only leftover copies.
+
+    Call this in the transaction that commits the move.
+    """
     forget_copies(tx, volumes, target)
     for volume in volumes:
         tx.put(MOVE_COPIES, str(source), MoveCopy(time.time()), volume)
 
 
 def forget_copies(tx: Tx, volumes: Collection[str], member: int) -> None:
-    """Delete a member's `MoveCopy` records of some volumes, if it has any."""
+    """Delete the records of the copies of some volumes that a move has brought to a member or left there, if any."""
     for volume in volumes:
         if tx.get(MOVE_COPIES, str(member), volume):
             tx.delete(MOVE_COPIES, str(member), volume)
 
 
 def check_target(tx: Tx, id: str, target: int) -> None:
-    """Raise NodeError if the target of a move has been evacuated, unless the instance returns after a failed start."""
+    """Raise NodeError if the target member of a move has been evacuated.
+
+    An instance may still return to such a member after it has failed to start elsewhere.
+    """
     if settings_of(tx, target).evacuated and expand(tx, id).status.stopped_for != target:
         raise NodeError(f"Target member {member_db.name_of(tx, target)} has been evacuated. Choose another target")
 

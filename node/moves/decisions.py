@@ -18,7 +18,7 @@ class Method(Enum):
     CHECKPOINT = auto()
     """Most files are sent while the instance runs. Its processes are then saved, and restored on the target."""
     CHECKPOINT_OR_RESTART = auto()
-    """Like `CHECKPOINT`, or like `RESTART` if the instance's processes cannot be saved."""
+    """The instance moves live with a checkpoint if its processes can be saved, and is restarted otherwise."""
     STREAM = auto()
     """The instance's driver sends the disks and the memory while the instance runs."""
 
@@ -58,22 +58,22 @@ class Ending(Enum):
     """What a member does to end its part in a move."""
 
     WAIT = auto()
-    """The member keeps everything, because the move may still commit."""
+    """The member keeps all of the instance's data, because the move may still be committed."""
     KEEP = auto()
     """The member owns the instance, and resumes the instance if it was frozen for the move."""
     REMOVE = auto()
-    """The member stops the instance, and deletes each local volume for which it has a valid reason to delete."""
+    """The instance belongs elsewhere, so the member stops it and deletes the local volumes that are safe to delete."""
     KEEP_OLD_POOL = auto()
-    """The member deletes the copy in the new pool."""
+    """A move between pools was rolled back, so the member deletes the copy in the new pool."""
     KEEP_NEW_POOL = auto()
-    """The member deletes the copy in the old pool."""
+    """A move between pools was committed, so the member deletes the copy in the old pool."""
     KEEP_BOTH_POOLS = auto()
     FORGET = auto()
     """The member does nothing, because a failover has brought the instance back since the move."""
 
 
 def what_ends_move(intent: MoveIntent, instance: Instance | None, *, is_here: bool) -> tuple[Ending, str]:
-    """Return how a member ends its part in a move, and why.
+    """Return how a member must clean up after an instance's move, and why.
 
     Args:
         instance: The instance's record, or None if it has none.

@@ -52,7 +52,9 @@ def mirrored_volumes(view: View, instance: Expanded, machine: MachineDescription
 
 @asynccontextmanager
 async def channels(peers: Peers, target: int, id: str, move: str) -> AsyncIterator[Callable[[str], socket.socket]]:
-    """Yield a function that returns a socket to a named channel of the target's machine, until the block ends.
+    """Yield a function that opens a socket to a named data channel of the virtual machine on a live move's target.
+
+    The sockets work until the block ends.
 
     A lost connection only closes its socket, because nothing may interrupt the block while the target commits.
     """

@@ -74,6 +74,6 @@ async def receive(
 
 
 def features(is_last: bool, in_place: bool = False, no_disk: bool = False) -> frozenset[str]:
-    """Return the rsync features that both members use for a pass."""
+    """Return the optional rsync features that the source and the target of a move use for one rsync run."""
     optional = {"checksum": is_last, "in_place": in_place, "no_disk": no_disk}
     return _FEATURES.union(name for name, is_used in optional.items() if is_used)

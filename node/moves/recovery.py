@@ -76,7 +76,10 @@ class MoveRecovery:
         self._node.jobs.request(_FINALIZE, id, self._lock_and_finalize)
 
     async def try_finalize(self, id: str) -> bool:
-        """Try to finalize a move. Return False if there is no quorum or the other member has not finished yet."""
+        """Try to clean up after an instance's move.
+
+        Return False if there is no quorum, or the other member is not done.
+        """
         try:
             await self._lock_and_finalize(id)
         except Unavailable:
@@ -289,6 +292,6 @@ class MoveRecovery:
         return ending not in (Ending.REMOVE, Ending.KEEP_NEW_POOL)
 
     async def clear_intent(self, id: str) -> None:
-        """Forget a move that needs no further cleanup on this member."""
+        """Delete the crash recovery record of a move that needs no further cleanup on this member."""
         self.first_pass_received.pop(id, None)
         await self._node.local_state.delete(MOVES, id)

@@ -18,23 +18,29 @@ class Replicator(Protocol):
     """
 
     async def send(self, instances: Sequence[str], volumes: Collection[str], target: int, operation: str) -> float:
-        """On the source, update the target's replicas, and return their `taken_at`."""
+        """On the source of a move, update the target's replicas, and return the Unix time at which they were taken."""
 
     async def promote(self, id: str, name: str, taken_at: float, *, snapshots: bool) -> None:
-        """On the target, create either the snapshots or the volume from the replica.
+        """On the target of a move, create either a volume's snapshots or the volume itself from the replica.
 
         Args:
             name: The instance's new qualified name, which a root volume gets.
         """
 
     def exchange_roles(self, tx: Tx, id: str, source: int) -> bool:
-        """In the target's commit, record that the roles have changed. Return whether `source` keeps a replica."""
+        """Record that the target's replica has become the original, in the transaction that commits a move.
+
+        Returns whether the member `source` keeps its data as a replica.
+        """
 
     async def arrived(self, id: str) -> None:
-        """On the target, make the replica the parent of the next replication. This can be repeated."""
-
-    async def left(self, id: str) -> bool:
-        """On the source, turn the volume into a replica if one was recorded, and return whether it was.
+        """On the target of a move, keep the received replica as the base for the next incremental replication.
 
         This can be repeated.
+        """
+
+    async def left(self, id: str) -> bool:
+        """On the source of a move, turn the old volume into a replica if the database says so.
+
+        Returns whether the volume became a replica. This can be repeated.
         """

@@ -439,7 +439,10 @@ class MoveSource:
             raise move_db.MoveAborted(move.handover.name)
 
     def stream_volume(self, id: str, snapshot: str, custom: str, *, disk: bool) -> AsyncIterator[bytes]:
-        """Stream a moving volume or snapshot with tar, or only its `disk`. See `live_sync.receive` for the rest."""
+        """Send a volume or snapshot of a moving instance as a tar stream, or with `disk` only its disk image.
+
+        `live_sync.receive` describes the other arguments.
+        """
         read = block_volume_files.read_sparse if disk else tar_transfer.send
         return self._report_failure(id, _stream(self._outgoing_files(id, snapshot, custom), read))
 

@@ -60,12 +60,12 @@ class HandoverRequest(msgspec.Struct):
         volumes: The custom volumes that move along.
         replicated: IDs of the volumes that the target gets as replicas, which may include the root volume.
         namesakes: IDs of the target's own volumes that the instance may use afterwards (see `volumes.namesakes`).
-        replica_taken_at: That of the replica that belongs to this pass.
+        replica_taken_at: The Unix time at which the replica for this pass was taken.
         machine: The virtual machine of a live move. Its pre-copy pass is the only one with files.
         mirrored: The volumes whose disks that machine sends itself (see `live_machine.mirrored_volumes`).
         group: IDs of all instances of the move.
         waits: Do not commit after the final pass. The request for the last instance of the group does.
-        companions: In that request, those for the other instances, by ID.
+        companions: In the request for the group's last instance, the requests for the other instances, by ID.
     """
 
     member: int
@@ -88,7 +88,7 @@ class HandoverRequest(msgspec.Struct):
 
     @property
     def parts(self) -> list[VolumeRef]:
-        """The custom volumes and their snapshots."""
+        """The custom volumes that move with the instance, and their snapshots."""
         return [part for group in self.volumes for part in group]
 
 
@@ -142,7 +142,10 @@ class MoveTarget:
         await self._rename(id, name, requestor)
 
     async def check(self, id: str, request: HandoverRequest) -> None:
-        """Raise the error with which `receive` would refuse a move, if it is known before any data has arrived."""
+        """Check in advance that this member would accept a move, and raise the error that `receive` would raise if not.
+
+        Only the errors that are known before any data has arrived are found.
+        """
         await self._node.wait_until_ready()
         await self._node.store.catch_up()
         request = msgspec.structs.replace(request, replicated=[])  # The replicas do not exist yet.
@@ -289,7 +292,10 @@ class MoveTarget:
             runner.transition(live, Event.CLAIM)  # If it exits, the instance has not stopped.
 
     async def open_channel(self, id: str, move: str, channel: str) -> trio.SocketStream:
-        """Return a channel to the virtual machine that waits for the live move with the operation ID `move`."""
+        """Return a data channel to the virtual machine that waits here for a live move.
+
+        `move` is the ID of the move's operation.
+        """
         return await self._live_migration(id).accept(self._waiting_machine(id, move), channel)
 
     def _waiting_machine(self, id: str, move: str) -> InstanceHandle:

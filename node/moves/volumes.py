@@ -24,7 +24,7 @@ Carried = list[list[VolumeRef]]
 
 
 def workload(view: View, instance: Expanded, *, is_live: bool) -> placement.Workload:
-    """Return what an instance needs from the target of a move, apart from what `carried` checks.
+    """Return what an instance needs from the target of a move. Its custom volumes are checked by `carried` instead.
 
     Args:
         is_live: The instance's running or saved state must continue on the target.
@@ -35,9 +35,10 @@ def workload(view: View, instance: Expanded, *, is_live: bool) -> placement.Work
 
 
 def namesakes(view: View, group: Iterable[Expanded], target: int) -> list[disks.Disk]:
-    """Return the disks through which a move would connect instances to volumes that the member `target` already has.
+    """Return the disks that would attach a different volume of the same name after a move to the member `target`.
 
-    The disks are resolved on that member. Until the move, each refers to another volume of the same name, or to none.
+    Such a volume, which the target already has, is called a namesake. The returned disks are resolved on the target.
+    Until the move, each refers to another volume of that name, or to none.
     """
     return [
         replace(disk, volume=disk.namesakes[target], member=target)
@@ -48,19 +49,24 @@ def namesakes(view: View, group: Iterable[Expanded], target: int) -> list[disks.
 
 
 def namesake_ids(view: View, group: Iterable[Expanded], target: int) -> list[str]:
-    """Return the sorted IDs of the volumes of `namesakes`. A move is planned with these, and may attach no others."""
+    """Return the sorted IDs of the target member's own volumes that instances would attach after a move.
+
+    A move is planned with these volumes, and may attach no others (see `namesakes`).
+    """
     return sorted({disk.volume for disk in namesakes(view, group, target)})
 
 
 def announce_namesakes(view: View, group: Iterable[Expanded], target: int) -> str:
-    """Return a sentence that names the volumes of `namesakes`, or "" if there are none."""
+    """Return a warning that an instance will use the target's own volumes of the same names after a move, or ""."""
     names = ", ".join(sorted({f"{disk.pool}/{disk.name}" for disk in namesakes(view, group, target)}))
     member = name_of(view, target)
     return names and f"On {member}, the instance uses that member's own {names}, which may contain different data"
 
 
 def check_namesakes(view: View, instance: Expanded, target: int, planned: Collection[str]) -> None:
-    """Raise Invalid if a move would connect an instance to a volume whose ID is not among the `planned` ones.
+    """Raise Invalid if an instance would attach a volume of the target member that its move was not planned with.
+
+    `planned` has the IDs of the expected volumes.
 
     The client's permission was checked for the planned volumes. Another volume may have been created or renamed since.
     """
@@ -132,7 +138,10 @@ def check_no_host_paths(group: Iterable[Expanded]) -> None:
 
 
 def check_whole_stack(view: View, instance: Expanded, target: int, group: Collection[str]) -> None:
-    """Raise Invalid unless the rest of an instance's stack is among the IDs `group`, which move with the instance."""
+    """Raise Invalid if a move would leave a part of an instance's stack behind.
+
+    `group` has the moving instances' IDs.
+    """
     if any(other.id != instance.id and other.id not in group for other in groups.in_stack(view, instance)):
         stack = stacks.name_of(instance.record)
         command = shell_command(
@@ -167,13 +176,13 @@ def _explain_sharing(view: View, instance: Expanded, staying: list[Expanded], ta
 
 
 def carried_by_all(view: View, group: Sequence[Expanded], target: int, *, needs_all: bool = False) -> Carried:
-    """Return the volumes of `carried` for all instances of a move."""
+    """Return the custom volumes that move along with any of the instances of a move (see `carried`)."""
     ids = {instance.id for instance in group}
     return [parts for instance in group for parts in carried(view, instance, target, needs_all=needs_all, group=ids)]
 
 
 def obstacles(view: View, group: Sequence[Expanded], *, needs_all: bool = False) -> dict[int, str]:
-    """Return the errors of `carried_by_all` for the other members, by member ID."""
+    """Return, by member ID, why the custom volumes of some instances keep them from moving to that member."""
     return dict(groups.once(view, group, (obstacles, needs_all), lambda: _find_obstacles(view, group, needs_all)))
 
 
@@ -191,8 +200,8 @@ def _find_obstacles(view: View, group: Sequence[Expanded], needs_all: bool) -> d
 def must_move_with(view: View, instance: Expanded, target: int = 0, *, needs_all: bool = False) -> list[Expanded]:
     """Return the other instances that must move with an instance to the member `target`, or to any member for 0.
 
-    These are the other instances of its group. Instances that only share a cache are left out if the target has that
-    cache too.
+    These are the other instances of its group. An instance that only shares a volume is left out if the target has its
+    own volume of that name, as with a cache.
     """
     others = [other for other in groups.of(view, instance) if other.id != instance.id]
     if not others:

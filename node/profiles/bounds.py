@@ -28,13 +28,16 @@ MAXIMUMS = {
 }
 
 Size = Counter[str]
-"""An amount for each key of `MAXIMUMS`."""
+"""The size of a configuration, as an amount for each unit in `MAXIMUMS`, such as characters or devices."""
 
 
 def measure(
     config: Mapping[str, str], devices: Mapping[str, Mapping[str, str]], profiles: Iterable[Profile | None] = ()
 ) -> Size:
-    """Return the total size of local settings and profiles. An overridden setting counts too, because it is read."""
+    """Return the total size of an instance's own settings and those of its profiles.
+
+    An overridden setting counts too, because it still has to be read.
+    """
     size = Counter(
         {
             KEYS: len(config),
@@ -56,7 +59,7 @@ def _characters(settings: Mapping[str, str]) -> int:
 
 
 def check(subject: str, size: Size, previous: Size | None = None) -> None:
-    """Raise Invalid if a size exceeds a bound.
+    """Raise Invalid if the configuration of a profile, instance or snapshot is larger than allowed.
 
     Args:
         subject: What was measured, such as `Profile "web"`.

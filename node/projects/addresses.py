@@ -212,7 +212,10 @@ _subnet_cache = _SubnetCache()
 
 
 def destination_filter(view: View) -> DestinationFilter:
-    """Return the filter that keeps the connections made for restricted clients away from members and instances."""
+    """Return a filter for the addresses to which the daemon may connect on behalf of a restricted client.
+
+    The filter rejects the addresses of members and instances.
+    """
     hosts = (member.address.rpartition(":")[0].strip("[]") for member in members(view))
     return DestinationFilter(frozenset(filter(None, hosts)), _subnet_cache.get(view))
 

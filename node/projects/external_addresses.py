@@ -26,7 +26,7 @@ def _addresses(tx: Tx, project: str) -> list[str]:
 
 
 def check_new(tx: Tx, name: str, address: str) -> None:
-    """Raise Forbidden unless the project `name` may have another external address, and may use `address`."""
+    """Raise Forbidden unless the project `name` may have one more fixed address, and may use `address`."""
     project = find_project(tx, name)
     assert project is not None, "a project with a network cannot be deleted"
     if not _is_granted(project, address):
@@ -46,7 +46,7 @@ def check_new(tx: Tx, name: str, address: str) -> None:
 
 
 def check_transaction(tx: Tx) -> None:
-    """Raise Invalid if a project's new configuration does not allow the external addresses that it has."""
+    """Raise Invalid if a project's new configuration does not allow the fixed addresses that the project has."""
     for id in [id for table, _group, id in tx.written_keys if table == PROJECTS.name]:
         if (project := tx.get(PROJECTS, id)) is None or (limit := _limit(project)) == float("inf"):
             continue

@@ -29,7 +29,7 @@ _ENFORCE = "limits.memory.enforce"
 
 @dataclass(frozen=True)
 class Allocation:
-    """What one instance, volume or network takes from a limit.
+    """How much one instance, volume or network counts towards one of its project's limits.
 
     Attributes:
         owner: Description of the object, such as `container "web"`.
@@ -46,7 +46,10 @@ class Allocation:
 
     @property
     def amount(self) -> int | None:
-        """The amount, or None if it is unlimited, a percentage or a list of CPUs."""
+        """The amount that counts towards the limit.
+
+        It is None if the value is unlimited, a percentage or a list of CPUs.
+        """
         try:
             amount = _parser(self.limit)(self.value)
         except ValueError:
@@ -83,7 +86,7 @@ def disk_limit_key(view: View, project: str, pool: str) -> str:
 
 
 def general_limit(limit: str) -> str:
-    """Return `limits.disk` for the limit of one pool, and any other limit unchanged."""
+    """Return `limits.disk` if given the key of one pool's disk limit. Any other key is returned unchanged."""
     return DISK if limit.startswith(POOL_PREFIX) else limit
 
 
@@ -93,7 +96,7 @@ def format_amount(limit: str, amount: int) -> str:
 
 
 def of_instance(instance: Expanded) -> list[Allocation]:
-    """Return what an instance allocates from each limit."""
+    """Return how much an instance counts towards each of its project's limits."""
     is_vm = instance.type == VIRTUAL_MACHINE
     owner = label(instance.type, instance.name)
     root = next(filter(is_root, instance.devices.values()), {})
@@ -111,7 +114,10 @@ def of_instance(instance: Expanded) -> list[Allocation]:
 
 
 def with_held(allocations: list[Allocation], held: Mapping[str, int]) -> list[Allocation]:
-    """Return an instance's allocations, each increased to at least the amount in its `HeldAllocation`."""
+    """Return how much an instance counts towards its project's limits while a lowered limit is not in effect yet.
+
+    Each amount is at least the old one, which the instance's `HeldAllocation` records.
+    """
     return [
         replace(allocation, value=str(amount))
         if allocation.amount and (amount := held.get(general_limit(allocation.limit), 0)) > allocation.amount
@@ -132,17 +138,17 @@ def _of_key(owner: str, limit: str, config: Config) -> Allocation:
 
 
 def of_volume(pool: str, volume: Volume) -> list[Allocation]:
-    """Return what a custom volume in the named pool allocates."""
+    """Return how much a custom volume in the named pool counts towards its project's limits."""
     return _of_disk(f'custom volume "{volume.name}"', pool, '"size"', volume.config.get("size", ""))
 
 
 def of_network(name: str) -> Allocation:
-    """Return what a managed network allocates."""
+    """Return how much a managed network counts towards its project's limits."""
     return Allocation(f'network "{name}"', "limits.networks")
 
 
 def of_project(view: View, project: str) -> Iterator[Allocation]:
-    """Yield all allocations of a project, without reading the objects of other projects."""
+    """Yield everything that counts towards a project's limits, without reading the objects of other projects."""
     for id, _instance in view.in_project(INSTANCES, project):
         yield from of_instance(expand(view, id))
     yield from _of_other_objects(view, project)

@@ -30,7 +30,10 @@ _UNLOCKED_GROWTH = 16 << 10
 
 
 def limit_of(view: View, name: str, budget: Budget) -> int | None:
-    """Return a project's limit in bytes for a `Budget` that has a configuration key, or None if there is no limit."""
+    """Return a project's limit in bytes for the kind of data that `budget` describes, or None if it has no limit.
+
+    The `Budget` must have a configuration key.
+    """
     project = find_project(view, name)
     if project and budget.key in project.config:
         return parse_size(project.config[budget.key])
@@ -46,14 +49,17 @@ def exceeded(name: str, budget: Budget, limit: int, needed: int) -> Forbidden:
 
 
 def usage(view: View, project: str, without: Collection[str] = ()) -> int:
-    """Return the bytes that a project's records count, apart from the instances and volumes with IDs in `without`."""
+    """Return the bytes of a project's database records that count towards `limits.database`.
+
+    The instances and volumes whose IDs are in `without` are left out.
+    """
     left_out = (id for id in without if (one := view.get(INSTANCES, id)) and one.project == project)
     instances = sum(_instance_costs.get(view, project).values()) - sum(_instance_cost(view, id) for id in left_out)
     return instances + sum(map(cost, _other_records(view, project, without)))
 
 
 def cost(record: RawRecord | None) -> int:
-    """Return the bytes with which one record counts towards its project's limit."""
+    """Return how many bytes one database record counts towards its project's `limits.database`."""
     return 0 if record is None else (len(record.value) // RECORDS.overhead + 1) * RECORDS.overhead
 
 

@@ -102,7 +102,10 @@ def allowed_cluster_groups(view: View, name: str) -> list[str]:
 
 
 def outside_groups(view: View, name: str, member: int) -> str:
-    """Return why the project `name` may not use a member, as the rest of a sentence about it, or "" if it may."""
+    """Return why the project `name` may not use a member because of its cluster groups, or "" if it may.
+
+    The text continues a sentence whose subject is the member.
+    """
     allowed = allowed_cluster_groups(view, name)
     if allowed and is_clustered(view) and set(allowed).isdisjoint(settings_of(view, member).groups):
         return f"is in none of the project's {CLUSTER_GROUPS} ({', '.join(allowed)})"
@@ -276,7 +279,10 @@ KEY_RULES = {
     "security.nesting": _KeyRule("restricted.containers.nesting", _if_true, "Container nesting is forbidden"),
     "security.privileged": _KeyRule(_PRIVILEGE, _if_true, "Privileged containers are forbidden"),
 }
-"""The rule for each instance key, under the name that declares the key. Other keys count as low-level."""
+"""The rule that decides whether a restricted project may use an instance key, by the key's declared name.
+
+Keys without a rule count as low-level.
+"""
 _DECLARED_KEYS = Table("", map(Key, KEY_RULES))
 
 
@@ -495,7 +501,7 @@ DEVICE_RULES = {
     "unix-hotplug": _all_or_nothing("unix-hotplug", "Unix hotplug"),
     "usb": _all_or_nothing("usb", "USB"),
 }
-"""The rule for each device type, or None if the type is always allowed."""
+"""The rule that decides whether a restricted project may use a device type, or None if the type is always allowed."""
 
 
 def check_devices(

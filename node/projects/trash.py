@@ -51,7 +51,10 @@ from lxdnode.node.settings.settings import value_of
 from lxdnode.node.store.tables import Table, Tx, View, in_batches
 
 RESTRICTED_ENTRIES = 500
-"""The most entries that a restricted project keeps. Each can cost its member a mounted file system."""
+"""The maximum number of entries in a restricted project's trash.
+
+Each entry can cost its member a mounted file system.
+"""
 _MAX_DISCARDS = 200
 """Entries that one transaction discards to make room."""
 _STORED_NAME = "trashed"
@@ -62,18 +65,21 @@ _NAME_PREFIX = "trash-"
 
 
 def project_name(view: View, entry: TrashedObject) -> str:
-    """Return the current name of an entry's project, or "" if that was deleted."""
+    """Return the current name of a trash entry's project, or "" if that project was deleted."""
     return next(iter(names_of_ids(view, [entry.project])), "")
 
 
 def pool_name(view: View, entry: TrashedObject) -> str:
-    """Return the name of an entry's pool, or "" if that was deleted."""
+    """Return the name of a trash entry's pool, or "" if that pool was deleted."""
     pool = view.get(POOLS, entry.pool)
     return pool.name if pool and pool.phase != "deleting" else ""
 
 
 def due_time(view: View, entry: TrashedObject) -> float:
-    """Return the Unix time at which an entry's data is deleted. Deleting its project or pool makes it due at once."""
+    """Return the Unix time at which a trash entry's data is deleted for good.
+
+    If the entry's project or pool is deleted, the data is due at once.
+    """
     if entry.in_transit:
         return math.inf
     return entry.expires_at if not entry.is_discarded and project_name(view, entry) and pool_name(view, entry) else 0
@@ -85,19 +91,19 @@ def is_restorable(view: View, entry: TrashedObject) -> bool:
 
 
 def in_project(view: View, project: str) -> Iterator[tuple[str, TrashedObject]]:
-    """Yield (ID, record) for all of a project's entries, without reading those of others."""
+    """Yield (ID, record) for all trash entries of a project, without reading those of other projects."""
     ids = view.users(TRASH.reference(project_id(view, project) or ""))
     return ((id, entry) for id in ids if (entry := view.get(TRASH, id)))
 
 
 def restorable(view: View, project: str) -> list[tuple[str, TrashedObject]]:
-    """Return (ID, record) for the entries that clients see in a project, newest first."""
+    """Return (ID, record) for the trash entries of a project that clients can see and restore, newest first."""
     entries = (pair for pair in in_project(view, project) if is_restorable(view, pair[1]))
     return sorted(entries, key=lambda pair: -pair[1].deleted_at)
 
 
 def get(view: View, project: str, id: str) -> tuple[TrashedObject, Contents]:
-    """Return a restorable entry of a project, or raise NotFound."""
+    """Return a project's trash entry, or raise NotFound if there is none that can be restored."""
     entry = view.get(TRASH, id)
     if entry is None or entry.project != project_id(view, project) or not is_restorable(view, entry):
         raise _not_found()
@@ -109,12 +115,15 @@ def _not_found() -> NotFound:
 
 
 def on_member(view: View, member: int) -> list[tuple[str, TrashedObject]]:
-    """Return (ID, record) for all of a member's entries."""
+    """Return (ID, record) for all trash entries whose data is on a member."""
     return [(id, entry) for id, entry in view.all(TRASH) if entry.member == member]
 
 
 def keeping(view: View, id: str) -> TrashedObject | None:
-    """Return the trash entry that is to receive an object's data instead of the data being deleted, or None."""
+    """Return the trash entry of an instance or volume that is being deleted, or None if it has no entry.
+
+    With an entry, the data must be moved to the trash instead of being deleted.
+    """
     entry = view.get(TRASH, id)
     return None if entry is None or entry.is_discarded else entry
 
@@ -125,12 +134,12 @@ def is_stored_name(view: View, name: str) -> bool:
 
 
 def snapshot_table(entry: TrashedObject) -> Table[Any]:
-    """Return the table that has an entry's snapshot records, in the group of its ID."""
+    """Return the database table that has a trash entry's snapshot records. They are grouped under the entry's ID."""
     return SNAPSHOTS if entry.type == "instance" else VOLUME_SNAPSHOTS
 
 
 def volumes_of(view: View, id: str, entry: TrashedObject, name: str = "") -> list[HostVolume]:
-    """Return the volumes of an entry's snapshots, oldest first, followed by its own.
+    """Return the storage volumes of a trash entry: its snapshots, oldest first, followed by the volume itself.
 
     Args:
         name: The object's name on the host, if not the one that it has in the trash.
@@ -158,7 +167,7 @@ def volumes_in_pool(view: View, pool_id: str, member: int | None = None) -> Iter
 
 
 def url(project: str, id: str) -> str:
-    """Return the API URL of an entry."""
+    """Return the API URL of a trash entry."""
     return lifecycle_events.url("trash", id, project=project)
 
 
@@ -166,14 +175,14 @@ def url(project: str, id: str) -> str:
 
 
 def expiry_of_new_entry(view: View, project: str, member: int, now: datetime) -> float:
-    """Return the Unix time until which the trash would keep an object that is deleted `now`, or 0 if it is off."""
+    """Return the Unix time until which the trash would keep an object deleted at `now`, or 0 if the trash is off."""
     return expiry_time(project_setting(view, project, TRASH_RETENTION) or value_of(view, member, TRASH_RETENTION), now)
 
 
 def add(
     tx: Tx, id: str, record: Instance | Volume, pool: str, allocations: Iterable[limits.Allocation], requestor: str
 ) -> None:
-    """Write an entry for an object whose deletion begins, if its project has a retention period.
+    """Create a trash entry for an instance or volume whose deletion begins, if its project has a retention period.
 
     Args:
         pool: Name of the object's pool.
@@ -201,7 +210,7 @@ def add(
 
 
 def insert(tx: Tx, id: str, entry: TrashedObject) -> None:
-    """Write a new entry and its indexes."""
+    """Write a new trash entry and its indexes to the database."""
     tx.put(TRASH, id, entry)
     tx.register_name(_STORED_NAME, entry.stored_as, id)
     tx.add_reference(TRASH.reference(entry.project), id)
@@ -227,7 +236,9 @@ def settle(tx: Tx, id: str, contents: Callable[[], Contents]) -> bool:
 
 
 def begin_restore(tx: Tx, project: str, id: str, member: int) -> tuple[TrashedObject, Contents]:
-    """Claim an entry for a restore on a member. The caller writes the object's pending record in the same transaction.
+    """Mark a trash entry as being restored on a member.
+
+    The caller writes the pending record of the restored object in the same transaction.
 
     Raises:
         NotFound: The entry is not restorable.
@@ -240,7 +251,9 @@ def begin_restore(tx: Tx, project: str, id: str, member: int) -> tuple[TrashedOb
 def change_id(
     project: str, id: str, new: str, batches: Sequence[Mapping[str, Snapshot]]
 ) -> Iterator[Callable[[Tx], None]]:
-    """Yield transaction functions that give the entry of an instance the ID `new`. They fail like `get`.
+    """Yield transaction functions that change the ID of an instance's trash entry to `new`.
+
+    They raise NotFound if the entry cannot be restored.
 
     The snapshot records are copied first and deleted last, so that the entry is complete after each transaction.
 
@@ -274,7 +287,7 @@ def change_id(
 
 
 def finish_restore(tx: Tx, id: str, name: str) -> None:
-    """Delete the entry of an object that is marked as created under `name` in the same transaction."""
+    """Delete the trash entry of a restored object, in the transaction that marks the object as created under `name`."""
     entry = tx.get(TRASH, id)
     if entry is None or entry.is_discarded:
         raise _not_found()
@@ -303,9 +316,9 @@ def delete(tx: Tx, project: str, id: str, requestor: str) -> None:
 
 
 def discard(tx: Tx, ids: Iterable[str], reason: str, deletion: RecordedReason) -> None:
-    """Mark trash entries so that their members delete the data.
+    """Mark trash entries for deletion, so that their members delete the data for good.
 
-    `reason` is for the lifecycle event, and `deletion` is for the log.
+    `reason` appears in the lifecycle event, and `deletion` appears in the log message.
     """
     for id in ids:
         if entry := keeping(tx, id):
@@ -314,12 +327,12 @@ def discard(tx: Tx, ids: Iterable[str], reason: str, deletion: RecordedReason) -
 
 
 def discard_settled(tx: Tx, ids: Iterable[str], reason: str, deletion: RecordedReason) -> None:
-    """Discard trash entries as `discard` does, but skip those whose restore has begun since the caller chose them."""
+    """Mark trash entries for deletion, but skip those whose restore has begun since the caller chose them."""
     discard(tx, [id for id in ids if (entry := tx.get(TRASH, id)) and not entry.in_transit], reason, deletion)
 
 
 def delete_records(tx: Tx, id: str) -> None:
-    """Delete the records of an entry, if it exists.
+    """Delete the database records of a trash entry, if it exists.
 
     While an object is moving into or out of the trash, the snapshot records belong to the object, and are kept.
     """
@@ -338,7 +351,7 @@ def _delete_entry(tx: Tx, id: str, entry: TrashedObject) -> None:
 
 
 def batched_deletions(view: View, id: str, entry: TrashedObject) -> Iterator[Callable[[Tx], None]]:
-    """Yield transaction functions that do the work of `delete_records`, for an entry with any number of snapshots."""
+    """Yield transaction functions that delete a trash entry's records in batches, for any number of snapshots."""
     for batch in in_batches(view.raw_records(snapshot_table(entry).name, id))[1:]:
         yield partial(_delete_snapshots, id=id, snapshots=batch)
     yield partial(delete_records, id=id)
@@ -359,7 +372,9 @@ def _event(tx: Tx, action: str, id: str, entry: TrashedObject, **context: str) -
 
 
 def plan_room(tx: Tx, grown: Iterable[str]) -> None:
-    """Schedule `make_room` after the client's request, for each project whose trash may now exceed its limits.
+    """Schedule a cleanup of the trash (`make_room`) for each project that may now exceed its limits.
+
+    The cleanup runs after the client's request.
 
     Args:
         grown: The projects to which the transaction adds allocations or records.

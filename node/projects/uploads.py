@@ -35,7 +35,7 @@ class Upload:
         self.size = 0
 
     def add(self, size: int) -> None:
-        """Count `size` more bytes, or raise TooLarge."""
+        """Count `size` more bytes of the upload, or raise TooLarge if they exceed the project's limits."""
         if self._limit is not None and _received[self._project] + size > self._limit:
             raise TooLarge(
                 f"The images and backups being received are larger than {format_size(self._limit)}, which is "
@@ -77,7 +77,7 @@ class Decompression:
         self._size = 0
 
     def add(self, size: int) -> None:
-        """Count `size` more bytes, or raise TooLarge."""
+        """Count `size` more bytes of the decompressed backup, or raise TooLarge if they exceed the project's limits."""
         total = _decompressed[self._project] + size
         subject = "The backup, with the others that the project is importing, unpacks to more than"
         if self._limit is not None and total > self._limit:

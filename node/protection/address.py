@@ -66,7 +66,7 @@ def _split(address: str) -> tuple[str, str, str]:
 
 
 def wanted(address: str, instances: Sequence[Expanded], ports: Sequence[Port], stack: str = "") -> Forward:
-    """Return the record of the network forward that would give `instances` a fixed address.
+    """Build the record of the network forward that would give `instances` a fixed address, without storing it.
 
     Args:
         instances: One instance, or the instances of `stack`.

@@ -51,7 +51,10 @@ class Prerequisites(msgspec.Struct):
 
 
 class BoundAddress(msgspec.Struct):
-    """A fixed address of a group. Each of `targets` is like `80/tcp to web`, or `all other ports to web`."""
+    """A fixed address that leads to a group of instances, and follows them to any member.
+
+    Each of `targets` is a text such as `80/tcp to web` or `all other ports to web`.
+    """
 
     address: str
     network: str
@@ -80,7 +83,7 @@ def is_protected(view: View, group: Sequence[Expanded]) -> bool:
 
 
 def describe(view: View, instance: Expanded, group: Sequence[Expanded]) -> GroupProtection:
-    """Return the protection of an instance's group."""
+    """Describe how an instance and those that fail over with it are protected, as the API shows it."""
     missing = Prerequisites(
         prerequisites.of_cluster(view) + prerequisites.of_instances(view, group),
         prerequisites.of_backups(view, instance.project, group),
@@ -91,7 +94,7 @@ def describe(view: View, instance: Expanded, group: Sequence[Expanded]) -> Group
 
 
 def addresses(view: View, group: Sequence[Expanded]) -> list[BoundAddress]:
-    """Return the fixed addresses that are bound to the instances of a group."""
+    """Return the fixed addresses that lead to the instances of a group."""
     found: dict[str, BoundAddress] = {}
     for instance in group:
         for fixed in fixed_addresses(view, instance.id):

@@ -53,7 +53,7 @@ class FirstCopies:
         return groups.of(view, expand(view, self._id))
 
     async def replicate(self, failover: Failover) -> None:
-        """Update the group's replica, and wait until the group would fail over."""
+        """Update the replica of the newly protected instances, and wait until they are able to fail over."""
         view = self._node.store.view()
         if lacks := prerequisites.of_cluster(view):
             self.warnings += [f"No failover is possible now. {lack}" for lack in lacks]
@@ -85,7 +85,7 @@ class FirstCopies:
                     await anext(changes)
 
     async def back_up(self, offsite: Offsite, *, may_repeat: bool) -> None:
-        """Back up the group to each target on which it lacks a good backup.
+        """Back up the newly protected instances to each backup target that has no good backup of them.
 
         Args:
             may_repeat: The client may start backups. Otherwise only a backup that is pending anyway is brought forward.
@@ -132,7 +132,7 @@ class FirstCopies:
                 self.summary += [f"Not kept when {instance.name} fails over: {phrase}" for phrase in phrases]
 
     def report(self) -> dict[str, list[str]]:
-        """Return the operation's metadata, with each line once."""
+        """Return the summary, warnings and costs as metadata for the operation, without duplicate lines."""
         lines = {"summary": self.summary, "warnings": self.warnings, "costs": self.costs}
         names = sorted(instance.name for instance in self._group)
         return {"instances": names} | {key: list(dict.fromkeys(value)) for key, value in lines.items()}
@@ -143,7 +143,10 @@ def _describe(status: FailoverStatus) -> str:
 
 
 def costs(status: FailoverStatus, threshold: int) -> list[str]:
-    """Describe the price of a group's protection, given the status of one instance and the threshold in seconds."""
+    """Return sentences that tell the user the drawbacks of protecting a group of instances, such as the disk space.
+
+    The arguments are the failover status of one of the instances, and `cluster.healing_threshold` in seconds.
+    """
     lines = [f"A protected instance runs only with a quorum: it is killed after {threshold} seconds without one."]
     if status.standby:
         lines.append(f"The replica takes the same amount of disk space on {status.standby}.")

@@ -45,7 +45,7 @@ class Lack(msgspec.Struct, frozen=True):
 
 
 def of_cluster(view: View) -> list[Lack]:
-    """Return what the cluster lacks for failover."""
+    """Return the prerequisites of failover that the cluster lacks, such as a third member, each with its remedy."""
     lacks = []
     is_clustered = member_db.is_clustered(view)
     count = len(member_db.members(view)) if is_clustered else 1
@@ -66,7 +66,7 @@ def of_cluster(view: View) -> list[Lack]:
 
 
 def of_pools(view: View, project: str, names: Iterable[str]) -> list[Lack]:
-    """Return a `Lack` for each named pool that `project` may use, but whose data cannot fail over."""
+    """Return a missing prerequisite for each named pool that `project` may use, but whose data cannot fail over."""
     pools = _pools(view, project)
     fit = _first_fit(pools)
     advice = f'Use the pool "{fit}" instead.' if fit else "Failover needs a pool on btrfs, ZFS or Ceph."
@@ -89,7 +89,7 @@ def _first_fit(pools: dict[str, bool]) -> str:
 
 
 def of_instances(view: View, group: Sequence[Expanded]) -> list[Lack]:
-    """Return a `Lack` for everything that ties the instances of a group to their host, and so prevents failover."""
+    """Return a missing prerequisite for everything that ties instances to their host, and so prevents failover."""
     project = group[0].project
     pools = _pools(view, project)
     fit = _first_fit(pools)
@@ -127,9 +127,9 @@ def _move_commands(instance: Expanded, device: str, pool: str) -> Iterator[str]:
 
 
 def while_stopped(instances: Sequence[Expanded], commands: Iterable[str]) -> str:
-    """Return the advice to run `lxc` commands that need stopped instances.
+    """Return a sentence that tells the user to stop some instances and then run the given commands.
 
-    Each command must name its project, because the current project of `lxc` may be another.
+    Each command must name its project, because the user's current project may be another one.
     """
     names = " and ".join(instance.name for instance in instances)
     return f"With {names} stopped, run: {' && '.join(commands)}"
@@ -142,7 +142,10 @@ def is_scheduled(view: View, instance: Expanded) -> bool:
 
 
 def of_backups(view: View, project: str, group: Sequence[Expanded] = ()) -> list[Lack]:
-    """Return why a group, or else a new instance of a project, would get no backups even if it were protected."""
+    """Return why a group of instances would get no off-site backups even if it were protected.
+
+    Without a group, the answer is for a new instance in the project.
+    """
     lacks = []
     if not view.raw_records(TARGETS.name, ""):
         remedy = "As an administrator, run: lxd-node backup target add NAME LOCATION"

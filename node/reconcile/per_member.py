@@ -28,9 +28,12 @@ logger = structlog.get_logger(__name__)
 
 CREATE_TIMEOUT = 10.0
 CHANGE_TIMEOUT = 5.0
-"""Seconds for which a request waits for the reachable members."""
+"""Seconds for which a request to change a network or pool waits for the reachable members to apply it."""
 LOCAL_TIMEOUT = 120.0
-"""Seconds for which a request waits for the member that serves it. The request must know that member's result."""
+"""Seconds for which a request to change a network or pool waits for the member that serves the request.
+
+The request cannot be answered without that member's result.
+"""
 _FINALIZE_INTERVAL = 15.0
 _POLL_INTERVAL = 0.25
 
@@ -58,14 +61,14 @@ class ResourceReconciler(ABC, Generic[D]):
 
     @abstractmethod
     async def ensure_on_host(self, record: D) -> dict[str, str]:
-        """Create or update a resource on this host, and return its member-specific configuration."""
+        """Create or update a network or pool on this host, and return its member-specific configuration."""
 
     @abstractmethod
     async def remove_from_host(self, record: D) -> None:
-        """Remove a resource from this host, if it exists."""
+        """Remove a network or pool from this host, if it exists."""
 
     async def is_encrypted(self, record: D) -> bool:
-        """Return whether a resource that exists on this host is encrypted here. Only a pool can be."""
+        """Return whether a pool that exists on this host is encrypted here. A network never is."""
         return False
 
     def reconcilers(self) -> list[Reconciler]:
@@ -379,14 +382,14 @@ class ResourceReconciler(ABC, Generic[D]):
                     yield name, key
 
     def add_member(self, tx: Tx, number: int, joiner: JoinPayload) -> None:
-        """Add per-member state for a joining member to every resource."""
+        """Record for every network or pool that a joining member must have it too."""
         db.add_member(self._resource_type, tx, number, lambda name: member_values(joiner, self.entity, name))
 
     def check_removable(self, view: View, number: int) -> None:
         """Do nothing: networks and pools never prevent a member's removal, since every member has them."""
 
     def remove_member(self, tx: Tx, number: int) -> None:
-        """Delete a removed member's state from every resource."""
+        """Delete a removed member's state from the record of every network or pool."""
         db.remove_member(self._resource_type, tx, number)
 
     async def create_all_on_host(self) -> None:

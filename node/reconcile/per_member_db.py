@@ -253,7 +253,7 @@ def drop_member_state(resource_type: ResourceType[D], tx: Tx, id: str, member: i
 
 
 def locations(record: D, view: View) -> list[str]:
-    """Return the sorted names of the members on which a resource is defined."""
+    """Return the sorted names of the members on which a network or storage pool is defined."""
     having = (member.number for member in members(view) if applies_to(record, view, member.number))
     known = [number for number in having if record.phase != "defined" or str(number) in record.parts]
     return sorted(name_of(view, number) for number in known)

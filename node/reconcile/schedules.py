@@ -22,9 +22,9 @@ from lxdnode.node.state import Node
 from lxdnode.raft.fsm.state import State
 
 CLOCK_ERROR = 86400.0
-"""Seconds by which a schedule's cursor must lie in the future to count as written by a wrong clock.
+"""Seconds by which a schedule's last run must lie in the future for that time to be ignored as a clock error.
 
-Such a cursor would otherwise suspend the schedule until that time.
+The schedule would otherwise take no snapshots until that time.
 """
 _MIN_SCAN_INTERVAL = 0.5
 _MAX_SLEEP = 60.0
@@ -51,7 +51,7 @@ class Job(NamedTuple):
 
 
 class Expiring(Protocol):
-    """The record of a snapshot or backup."""
+    """The record of something that expires, which is a snapshot or a backup."""
 
     @property
     def expires_at(self) -> float:
@@ -63,7 +63,7 @@ class Expiring(Protocol):
 
 
 def first_expiry(records: Iterable[Expiring]) -> float:
-    """Return the Unix time at which the first of the records expires, or infinity."""
+    """Return the Unix time at which the first of some snapshots or backups expires, or infinity if none does."""
     dates = (record.expires_at for record in records if record.expires_at > 0 and record.phase == "created")
     return min(dates, default=math.inf)
 
@@ -107,7 +107,10 @@ class JobScheduler:
         self._queue = turns.Queue(turns.SCHEDULED)
 
     def turn(self, project: str) -> AbstractAsyncContextManager[None]:
-        """Return the context that limits concurrent heavy work. A job enters it while working on a pool."""
+        """Return a context manager that limits how many scheduled jobs work on storage at the same time.
+
+        A job enters it for its heavy work on a pool.
+        """
         return self._queue.turn(project, is_tenant=turns.is_tenant(self._node.store.view(), project))
 
     def task(self) -> Task:

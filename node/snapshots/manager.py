@@ -43,7 +43,10 @@ _PARTLY_RESTORED = "it may be partly restored, because the restore of a snapshot
 
 
 class PartlyRestored(NodeError):
-    """A restore has failed after it began to replace an instance's files, and before it restored the records."""
+    """The restore of a snapshot has failed halfway, so the instance may have a mix of old and restored files.
+
+    The restore had begun to replace the files, but had not restored the database records yet.
+    """
 
 
 class Snapshots:

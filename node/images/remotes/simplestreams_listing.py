@@ -53,19 +53,22 @@ class Build(msgspec.Struct, array_like=True):
 
 
 class Block(msgspec.Struct, array_like=True):
-    """A compressed batch of builds. `fingerprints` lists their fingerprints in the same order, each after a space."""
+    """A compressed batch of image builds from a simplestreams server, which saves memory in a large listing.
+
+    `fingerprints` lists their fingerprints in the same order, each after a space.
+    """
 
     fingerprints: str
     compressed: bytes
 
     @classmethod
     def of(cls, builds: Sequence[Build]) -> Self:
-        """Return the block that contains `builds`."""
+        """Compress some image builds into a `Block`."""
         fingerprints = "".join(f" {build.fingerprint}" for build in builds)
         return cls(fingerprints, zlib.compress(msgspec.msgpack.encode(builds), 1))
 
     def matching(self, prefix: str) -> list[Build]:
-        """Return the builds whose fingerprints start with `prefix`."""
+        """Return the image builds in this block whose fingerprints start with `prefix`."""
         if f" {prefix}" not in self.fingerprints:
             return []
         builds = msgspec.msgpack.decode(zlib.decompress(self.compressed), type=list[Build])
@@ -102,13 +105,13 @@ class Listing(msgspec.Struct, tag=True):
 
 
 class Fetch(msgspec.Struct, tag=True):
-    """The reader's request for the file at `path` below the server's URL."""
+    """A request from the process that parses simplestreams lists, for the file at `path` below the server's URL."""
 
     path: str
 
 
 class Failure(msgspec.Struct, tag=True):
-    """The reason why the reader cannot use the file that it requested last."""
+    """A message from the process that parses simplestreams lists, saying why it cannot use the last file."""
 
     reason: str
 

@@ -51,7 +51,7 @@ _UBUNTU = "https://cloud-images.ubuntu.com"
 
 
 class Readable(Protocol):
-    """A file of the server."""
+    """A file from a simplestreams server, which is read as it arrives."""
 
     def read(self, size: int, /) -> bytes:
         """Return the next `size` bytes, or fewer at the end."""

@@ -55,7 +55,7 @@ class _Wanted(NamedTuple):
 
 
 def update_affected(tx: Tx, through_profiles: Collection[str]) -> None:
-    """Claim and release the aliases that a transaction's writes affect, and check the names that instances gain.
+    """Update which instances own which DNS aliases after a transaction's writes, and reject duplicate names.
 
     Args:
         through_profiles: The IDs of the instances that have a profile whose NICs the transaction changes.
@@ -71,7 +71,7 @@ def update_affected(tx: Tx, through_profiles: Collection[str]) -> None:
 
 
 def retry(tx: Tx, id: str) -> None:
-    """Claim those inactive aliases of an instance that have become free."""
+    """Activate the DNS aliases of an instance that were inactive because another instance had them, if now free."""
     if (tx.peek.get(INSTANCE_ALIASES, id) or InstanceAliases()).inactive:
         _update(tx, [id], requested=())
 
@@ -90,7 +90,7 @@ def describe_owner(view: View, id: str, name: AliasName) -> str:
 
 
 def sharers(view: View, id: str) -> list[str]:
-    """Return the UUIDs of the instances that share an alias with an instance, or did so until they were deleted."""
+    """Return the UUIDs of the instances that share a DNS alias with an instance, or did so until they were deleted."""
     uuids = set[str]()
     for name in (view.get(INSTANCE_ALIASES, id) or InstanceAliases()).active:
         owners = view.get(ALIAS_OWNERS, name.name, name.network) or AliasOwners()

@@ -87,20 +87,29 @@ def update_affected(tx: Tx) -> None:
 
 
 def update_after_recovery(tx: Tx) -> None:
-    """Update the ports in the first transaction of a new epoch, which bypasses the store and must not fail."""
+    """Update the NICs' overlay ports after a disaster recovery.
+
+    This runs in the first transaction of the recovered database, which bypasses the store and must not fail.
+    """
     tx.is_mandatory = True
     update_affected(tx)
 
 
 def require_all(tx: Tx, id: str) -> None:
-    """Give each of an instance's NICs on overlays a port, before they are attached. Raises like `update_affected`."""
+    """Make sure that each of an instance's NICs on an overlay has a port, which holds the NIC's addresses.
+
+    Call this before the NICs are attached. It raises the same errors as `update_affected`.
+    """
     dns_names.retry(tx, id)
     if _has_overlays(tx.peek):
         _update(tx, id, lambda *_: True)
 
 
 def prefer(tx: Tx, id: str, addresses: Mapping[str, list[str]]) -> None:
-    """Make a new instance's NICs prefer the IP addresses in its backup, because forwards and ACLs may name them."""
+    """Make a restored instance's NICs ask for the IP addresses that they had in its backup.
+
+    Network forwards and ACLs may still refer to those addresses.
+    """
     released = [
         entry
         for device, network in _overlays(tx, expand(tx, id)).items()
@@ -133,25 +142,25 @@ def give_back(tx: Tx, addresses: Mapping[str, Mapping[str, list[str]]], others: 
 
 
 def check_new_macs(view: View, id: str, given: dict[str, str]) -> None:
-    """Raise AlreadyExists if a client's `volatile.*` keys give a port the MAC address of another."""
+    """Raise AlreadyExists if a client's `volatile.*` keys give a NIC on an overlay the MAC address of another NIC."""
     for device, port in ports_of(view, id).items():
         port_addresses.check_free(view, port, "MAC", given.get(_mac_key(device), port.hwaddr).lower())
 
 
 def has_backlog(view: View) -> bool:
-    """Return whether ports remain to be updated because they did not all fit into one transaction."""
+    """Return whether some overlay ports still await an update that was too large for one transaction."""
     return view.get(PORT_BACKLOG, _BACKLOG) is not None
 
 
 async def work_off_backlog(store: Store, raft: RaftNode) -> None:
-    """On the leader, write the ports that did not fit into their transaction."""
+    """On the leader, finish the updates of overlay ports that were too large for one transaction."""
     while has_backlog(store.view()):
         await raft.wait_until_leader()
         await store.transact(continue_backlog, requestor=f"member:{store.member}", request="update ports", pure=True)
 
 
 def continue_backlog(tx: Tx) -> None:
-    """Write the next batch of the ports that did not fit into their transaction, if any remain."""
+    """Write the next batch of an update of overlay ports that was too large for one transaction, if any remains."""
     if (backlog := tx.get(PORT_BACKLOG, _BACKLOG)) is None:
         return
     left = sorted(id for id in tx.peek.raw_records(INSTANCES.name, "") if id >= backlog.next_instance)

@@ -68,7 +68,10 @@ def _mismatch(instance_type: str, device: Device) -> str:
 
 
 def check_local(instance_type: str, config: Mapping[str, str], devices: Devices) -> None:
-    """Raise Invalid if one of an instance's own, otherwise valid keys or devices is not for its type."""
+    """Raise Invalid if an instance itself has a key or device that is only for the other instance type.
+
+    The keys and devices must have passed the general validation.
+    """
     if instance_type != CONTAINER:
         for key in config:
             if key.startswith(_CONTAINER_KEYS):
@@ -78,7 +81,7 @@ def check_local(instance_type: str, config: Mapping[str, str], devices: Devices)
 
 
 def check_expanded(instance_type: str, config: Mapping[str, str], devices: Devices) -> None:
-    """Raise Invalid if a virtual machine has a setting that is meant for it, but cannot take effect."""
+    """Raise Invalid if a virtual machine or its profiles have a VM setting that cannot take effect."""
     if instance_type == CONTAINER:
         return
     for key in _MISSING_VM_FEATURES:

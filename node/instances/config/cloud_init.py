@@ -74,7 +74,7 @@ def _interface_names(instance: Expanded, devices: Devices) -> set[str]:
 
 
 def affected_by_profile(view: View, profile_id: str, previous: Profile) -> list[str]:
-    """Return the IDs of the instances that need a new instance ID after a profile was changed.
+    """Return the IDs of the instances in which cloud-init must run again because a profile was changed.
 
     Args:
         view: The database with the changed profile.
@@ -111,7 +111,10 @@ def _relevant_settings(record: Instance | Profile) -> tuple[object, ...]:
 
 
 def renew(tx: Tx, ids: Iterable[str]) -> None:
-    """Give instances a new instance ID. Instances that no longer exist are skipped."""
+    """Give instances a new cloud-init instance ID, so that cloud-init runs again at their next boot.
+
+    Instances that no longer exist are skipped.
+    """
     for id in ids:
         if (status := tx.get(STATUS, id)) is not None:
             tx.put(STATUS, id, msgspec.structs.replace(status, volatile=status.volatile | new_id()))

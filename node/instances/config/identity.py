@@ -63,7 +63,7 @@ def remove(
     original: tuple[Mapping[str, str], _Devices] | None = None,
     bridged: Collection[str] = (),
 ) -> tuple[Config, Devices]:
-    """Return an instance's own configuration and devices without the `TRAITS`.
+    """Return an instance's own configuration and devices without its identifying settings (`TRAITS`).
 
     Args:
         original: The configuration and devices of the original. Values that differ from them stay, because the client
@@ -111,7 +111,7 @@ def _has_data(device: Mapping[str, str]) -> bool:
 
 
 def comes_from_stack(present: Expanded, config: Mapping[str, str]) -> bool:
-    """Return whether `config`, which is another instance's, names a stack to which `present` does not belong."""
+    """Return whether `config`, taken from another instance, names a stack that the instance `present` is not in."""
     return config.get(STACK, "") not in ("", present.local.get(STACK))
 
 
@@ -126,13 +126,13 @@ def keep_present_volumes(present: Expanded, devices: _Devices) -> Devices:
 
 
 def without_generated(config: Mapping[str, str]) -> Config:
-    """Return a configuration without the traits that the daemon generates, which are the UUID and MAC addresses."""
+    """Return a configuration without the identifying keys that the daemon generates: the UUID and MAC addresses."""
     generated = {key for key in config if key.startswith(PREFIX) and _is_trait(key)} - {INACTIVE_ALIASES}
     return {key: value for key, value in config.items() if key not in generated}
 
 
 def lost_traits(original: Instance, copy: Instance) -> list[str]:
-    """Return the names of the `TRAITS` that an instance has among its own settings, and that its copy lacks."""
+    """Return the names of the identifying settings (`TRAITS`) that an instance has, and that its copy lacks."""
     keys = original.config.keys() - copy.config.keys()
     nic_keys = {key for name, nic in copy.devices.items() for key in original.devices.get(name, {}) if key not in nic}
     return [name for name, trait in TRAITS.items() if keys & {*trait.keys} or nic_keys & {*trait.nic_keys}]
@@ -154,7 +154,7 @@ def bridged_nics(view: View, project: str, devices: _Devices) -> list[str]:
 
 
 def with_inactive_aliases(volatile: Mapping[str, str], local: _Devices, expanded: _Devices, own: _Devices) -> Config:
-    """Return the volatile keys of a copy, with the aliases of its profiles marked as inactive.
+    """Return the volatile keys for a copy of an instance, with the DNS aliases from its profiles marked inactive.
 
     Args:
         local: The copy's own devices, and `expanded` the same with those of its profiles.

@@ -7,13 +7,16 @@ from lxdnode.node.records.instances import Expanded
 
 
 def triggers(instance: Expanded) -> list[str]:
-    """Return the template triggers of an instance's next start: any in `volatile.apply_template`, and `start`."""
+    """Return the events for which image templates are rendered at an instance's next start.
+
+    These are `start` and any event in `volatile.apply_template`.
+    """
     pending = instance.status.volatile.get("volatile.apply_template")
     return [*([pending] if pending else []), "start"]
 
 
 def context(instance: Expanded) -> metadata.Context:
-    """Return the data that templates can use. Call from a worker thread."""
+    """Return the variables that an instance's image templates can use. Call from a worker thread."""
     properties = {
         "name": instance.name,
         "type": instance.type,

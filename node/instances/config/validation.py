@@ -285,7 +285,7 @@ def missing_networks(view: View, project: str, devices: Mapping[str, Mapping[str
 
 
 def unserved_addresses(view: View, instance: Expanded) -> list[str]:
-    """Describe each static IP address of an instance that neither DHCP nor an IP filter would use."""
+    """Describe each static IP address of an instance that has no effect because no DHCP server or IP filter uses it."""
     reasons = (
         (name, _unserved(view, instance.record.member, nic, key))
         for name, nic, key in _static_addresses(view, instance.project, instance.devices)

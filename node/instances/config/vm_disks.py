@@ -28,7 +28,7 @@ def state_size(instance: Expanded) -> int:
 
 
 def sizes(instance: Expanded) -> tuple[int, int]:
-    """Return `disk_size` and `state_size`."""
+    """Return the bytes of a virtual machine's root disk, and the bytes that are reserved for its saved memory."""
     return disk_size(instance), state_size(instance)
 
 

@@ -25,7 +25,7 @@ GENERATION = "volatile.uuid.generation"
 EXIT_STATUS = "volatile.last_state.exit_status"
 _IS_APPLICATION = "volatile.container.oci"
 MACS = "mac"
-"""Claim group that holds all generated MAC addresses."""
+"""The name under which the database reserves all generated MAC addresses, so that each is used only once."""
 _PROTECTED_PREFIXES = ("volatile.last_state.", "volatile.idmap.")
 _OWN_HWADDR = ("physical", "ipvlan")
 """NIC types that have the MAC address of their parent."""
@@ -63,7 +63,7 @@ def without_disk_idmap(config: Mapping[str, str]) -> dict[str, str]:
 
 
 def without_foreign_macs(view: View, project: str, volatile: Mapping[str, str]) -> dict[str, str]:
-    """Drop the MAC addresses that an instance may not share with another project, so that it gets new ones.
+    """Drop the MAC addresses that another project uses and may not share, so that the instance gets new ones.
 
     A backup could otherwise not be imported, nor an instance copied, while its original exists.
     """
@@ -136,7 +136,7 @@ def with_host_names(volatile: Mapping[str, str], names: Mapping[str, str]) -> di
 def fill(tx: Tx, id: str, volatile: Mapping[str, str], devices: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
     """Return the volatile keys with a missing UUID, NIC names and MAC addresses generated, and stale ones removed.
 
-    The MAC address claims are updated to match.
+    The database's reservations of MAC addresses are updated to match.
     """
     kept = {key: value for key, value in volatile.items() if not _is_stale(key, value, devices)}
     kept.setdefault(UUID, str(uuid.uuid4()))
@@ -169,7 +169,7 @@ def has_missing_keys(volatile: Mapping[str, str], devices: Mapping[str, Mapping[
 
 
 def release(tx: Tx, id: str, volatile: Mapping[str, str], member: int) -> None:
-    """Release an instance's claims on MAC addresses and UID/GID ranges."""
+    """Free the MAC addresses and UID/GID ranges that are reserved for an instance."""
     _claim(tx, id, _addresses(volatile), set())
     _release_slots(tx, id, member)
 
@@ -183,7 +183,7 @@ def restore_claims(
     old: Mapping[str, str],
     new: Mapping[str, str],
 ) -> None:
-    """Restore an instance's MAC address and UID/GID claims when an update is rolled back.
+    """Reserve an instance's previous MAC addresses and UID/GID ranges again when an update is rolled back.
 
     Args:
         config: Expanded configuration before the update.

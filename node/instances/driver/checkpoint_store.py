@@ -30,7 +30,7 @@ class CheckpointStore:
         await fsutil.remove(self.checkpoint_path(id))
 
     async def clear_intent(self, id: str) -> None:
-        """Delete the crash recovery record of an instance's checkpoint."""
+        """Delete the record that tells crash recovery about an instance's unfinished checkpoint."""
         await self._node.local_state.delete(CHECKPOINTS, id)
 
     async def recover(self, running: Collection[str]) -> None:

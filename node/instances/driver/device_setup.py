@@ -28,7 +28,10 @@ logger = structlog.get_logger(__name__)
 
 
 def device_context(node: Node, instance: Expanded, name: str, entry: Device) -> DeviceContext:
-    """Return the context for attaching a device, without an ID map or a volume. Raises InvalidSetting."""
+    """Return the information that a device driver needs to attach a device.
+
+    The caller adds the ID map and the volume. Raises InvalidSetting.
+    """
     view = node.store.view()
     network = instance.networks.get(name, {} if find_bridge(view, entry.get("parent", "")) else None)
     if network and network.get("nictype") == OVERLAY:  # The overlay may be newer than the profile.
@@ -64,7 +67,7 @@ def remove_from_host(paths: InstancePaths) -> None:
 
 @contextmanager
 def log_detach_failure(instance: str, what: str = "an interface") -> Iterator[None]:
-    """Log and suppress a failure to detach a NIC or device node, which container root can cause."""
+    """Log and suppress a failure to detach a NIC or device node, because a container's root user can cause one."""
     try:
         yield
     except (DriverError, OSError) as error:

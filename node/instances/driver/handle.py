@@ -86,7 +86,10 @@ class InstancePaths:
 
     @property
     def is_autostart_blocked(self) -> bool:
-        """Whether autostart has been blocked since the instance's last start and last committed status report."""
+        """Whether the instance is flagged on disk as not to be autostarted.
+
+        The flag is cleared when the instance starts, and when its state has been written to the database.
+        """
         return self.devices.exists() and bool(self.devices.stat().st_mode & stat.S_ISVTX)
 
     def remove_runtime_state(self) -> None:
@@ -207,7 +210,10 @@ class HealthState(msgspec.Struct, frozen=True):
 
 
 class FailedWrite(msgspec.Struct, frozen=True):
-    """A write to the disk `device` for which the guest is paused. `error` is from strerror(3), or "" if unknown."""
+    """A failed write to the disk `device`, because of which a virtual machine is paused.
+
+    `error` is the text from strerror(3), or "" if it is unknown.
+    """
 
     device: str
     error: str
@@ -265,7 +271,10 @@ class InstanceHandle(ABC):
         await self.ended.wait()
 
     def set_paused(self, is_paused: bool) -> None:
-        """Tell the runner that the daemon is about to freeze the instance for a copy or a move, or has resumed it."""
+        """Record whether the daemon itself is freezing the instance for a copy or a move.
+
+        Clients still see such an instance as running.
+        """
         self.report_event(self, Event.PAUSE if is_paused else Event.UNPAUSE)
 
     @property
@@ -332,7 +341,10 @@ class InstanceHandle(ABC):
 
     @abstractmethod
     def restrict_devices(self, devices: Devices) -> None:
-        """Revoke access to all but the given devices in the background, even if the guest is blocking an update."""
+        """Revoke the instance's access to all host devices except the given ones.
+
+        This happens in the background, so it works even while the guest blocks a configuration update.
+        """
 
     @abstractmethod
     def usage(self) -> Usage:
@@ -340,14 +352,14 @@ class InstanceHandle(ABC):
 
     @abstractmethod
     async def stats(self, mount_points: Iterable[str]) -> Stats:
-        """Return the statistics for the metrics, with the file systems at the given guest paths."""
+        """Return the instance's resource statistics for the metrics, including the file systems at the given paths."""
 
     def main_process(self) -> MainProcess:
         """Return the user, directory and other settings of an application's process, or defaults if there is none."""
         return MainProcess()
 
     async def complete_usage(self, measured: Usage) -> Usage:
-        """Add the figures that only the guest knows to the result of `usage`, if the host cannot measure them."""
+        """Complete the result of `usage` with the figures that the host cannot measure, by asking the guest."""
         return measured
 
     @abstractmethod

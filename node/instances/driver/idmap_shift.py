@@ -40,7 +40,9 @@ _Devices = Mapping[str, Mapping[str, str]]
 
 
 class Shifter:
-    """Crash-safe UID/GID shifts for one kind of volume. Methods raise NodeError or DriverError.
+    """Changes the owners of a volume's files to match a container's UID/GID map, in a way that survives a crash.
+
+    There is one `Shifter` for each kind of volume. Methods raise NodeError or DriverError.
 
     Args:
         record: Transaction function that stores the on-disk ID map. It receives the transaction, the ID and the map.
@@ -52,11 +54,11 @@ class Shifter:
         self._record = record
 
     def unfinished_ids(self) -> list[str]:
-        """Return the IDs of the volumes that have an unfinished shift."""
+        """Return the IDs of the volumes in which a change of the files' owners (a UID/GID shift) is unfinished."""
         return self._node.local_state.names(self._kind)
 
     def interrupted_ids(self) -> Iterator[str]:
-        """Return the IDs of the volumes with an unfinished shift, except those that a start is shifting now."""
+        """Return the IDs of the volumes with an unfinished UID/GID shift, except those being shifted right now."""
         return (id for id in self.unfinished_ids() if not self._node.locks.other_holder(id))
 
     async def clear_intent(self, id: str) -> None:
@@ -67,7 +69,10 @@ class Shifter:
         await self._node.local_state.delete(self._kind, id)
 
     async def current_idmap(self, id: str, path: Path, recorded: IdMap) -> IdMap:
-        """Return a volume's on-disk ID map, first completing any interrupted shift."""
+        """Return the UID/GID map that a volume's files follow.
+
+        An interrupted change of their owners is completed first.
+        """
         intent = self._node.local_state.get(self._kind, id)
         if intent is None:
             return recorded
@@ -148,7 +153,10 @@ class RootfsShifter:
         return False, encode(new)
 
     async def recover(self) -> None:
-        """Complete interrupted rootfs shifts, because copies and images rely on the recorded ID map."""
+        """Complete the changes of file owners in root file systems that a crash has interrupted.
+
+        Copies and published images rely on the files matching the recorded ID map.
+        """
         for id in self._shifts.interrupted_ids():
             with log_recovery_errors(instance=id):
                 try:
@@ -165,7 +173,7 @@ def _can_map_rootfs(rootfs: Path) -> bool:
 
 
 def rootfs_idmap(instance: Expanded) -> IdMap:
-    """Return the ID map by which a container's files are shifted on disk."""
+    """Return the UID/GID map that the owners of a container's files on disk currently follow."""
     return decode(instance.status.volatile.get("volatile.last_state.idmap", ""))
 
 
@@ -190,7 +198,7 @@ class VolumeShifter:
         """(container ID, volume ID) for each volume that a container is about to use."""
 
     def track(self, live: Mapping[str, InstanceHandle]) -> None:
-        """Count the instances in a driver's table of handles as users of their volumes."""
+        """Register an instance driver's running instances, so that the custom volumes they attach count as in use."""
         self._live.append(live)
 
     @asynccontextmanager
@@ -296,7 +304,10 @@ class VolumeShifter:
                 )
 
     async def recover(self) -> None:
-        """Complete interrupted shifts of custom volumes, because copies rely on the recorded ID map."""
+        """Complete the changes of file owners in custom volumes that a crash has interrupted.
+
+        Copies rely on the files matching the recorded ID map.
+        """
         for id in self._shifts.interrupted_ids():
             with log_recovery_errors(volume=id):
                 try:

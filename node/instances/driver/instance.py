@@ -34,7 +34,7 @@ class RunningInstance(Protocol):
 
     @property
     def has_cgroups(self) -> bool:
-        """Whether `wait_for_cgroups` would return at once."""
+        """Whether the instance's cgroups can be read and written already, so that `wait_for_cgroups` would not wait."""
 
     @property
     def is_start_incomplete(self) -> bool:
@@ -109,7 +109,7 @@ class CommandStream(Protocol):
         """Write input, or raise trio.BrokenResourceError if the command has closed it."""
 
     async def aclose(self) -> None:
-        """End the input."""
+        """Close the command's input, so that the command reads an end of file."""
 
 
 class Command(Protocol):
@@ -117,11 +117,11 @@ class Command(Protocol):
 
     @property
     def input(self) -> CommandStream:
-        """The terminal or stdin."""
+        """The stream for writing to the command: its terminal, or its stdin."""
 
     @property
     def outputs(self) -> Sequence[CommandStream]:
-        """The terminal, or stdout and stderr."""
+        """The streams for reading from the command: its terminal, or its stdout and stderr."""
 
     async def resize(self, width: int, height: int) -> None:
         """Set the size of the terminal, if there is one."""

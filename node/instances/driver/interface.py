@@ -21,7 +21,10 @@ from lxdnode.node.instances.driver.instance import RunningInstance
 from lxdnode.node.records.instances import Expanded
 
 Handle = TypeVar("Handle", bound=InstanceHandle, contravariant=True)
-"""A driver's own handle class. A driver receives only the handles that it has created."""
+"""The subclass of `InstanceHandle` with which a driver represents its running instances.
+
+A driver receives only the handles that it has created.
+"""
 Supervise = Callable[[InstanceHandle], None]
 """Callback that hands an instance to the runner once it has processes. The runner calls `post_stop` after its exit."""
 
@@ -74,7 +77,7 @@ class LiveMigrationDriver(Protocol[Handle]):
         """
 
     async def accept(self, live: Handle, channel: str) -> trio.SocketStream:
-        """On the target, return the other end for a channel that `send` has opened."""
+        """On the target member, return the receiving end of a data channel that `send` has opened on the source."""
 
     async def finish(self, live: Handle) -> None:
         """On the target, after `send` has succeeded, wait until the guest could be resumed."""
@@ -97,7 +100,7 @@ class CheckpointDriver(Protocol[Handle]):
         """Return why this host cannot create and restore checkpoints, with the remedy, or ""."""
 
     async def predump(self, id: str, live: Handle, config: Mapping[str, str]) -> list[int]:
-        """Pre-dump a running instance's memory in rounds before its final checkpoint.
+        """Dump a running instance's memory in advance, so that its final checkpoint has less to write.
 
         Returns:
             The number of pages written in each round. Empty unless `config` asks for it and the host supports it.
@@ -214,7 +217,10 @@ class InstanceDriver(Protocol[Handle]):
         """Remove the host-side device resources of a stopped instance that has no handle. This call blocks."""
 
     def clean_all_devices(self, running: Collection[str]) -> set[str]:
-        """Call `clean_devices` for all instances not named in `running`. Return those whose start was interrupted."""
+        """Remove leftover device resources from the host, for all instances that are not named in `running`.
+
+        Returns the names of the instances whose start was interrupted.
+        """
 
     async def clean_confinement(self, id: str, name: str) -> None:
         """Remove the cgroups and security profiles of an instance that stopped while the daemon was down.
@@ -223,7 +229,10 @@ class InstanceDriver(Protocol[Handle]):
         """
 
     def remove_files(self, name: str) -> None:
-        """Remove the files outside `InstancePaths` for a name that is no longer used. This call blocks."""
+        """Remove the driver's own files for an instance name that is no longer used.
+
+        These are the files that `InstancePaths` does not cover. This call blocks.
+        """
 
     def open_files(self, instance: Expanded, live: Handle | None) -> Root:
         """Open the root directory of a running or stopped guest. This call blocks, and the caller closes the result."""

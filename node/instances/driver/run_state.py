@@ -21,11 +21,20 @@ class Phase(Enum):
     STOP_REQUESTED = auto()
     """The instance was asked to shut down, but no operation waits for that. Only a reboot restarts it."""
     DISMISSED = auto()
-    """A client has stopped the instance between its exit and its next start. Even a reboot leaves it stopped."""
+    """A client has stopped the instance after it exited and before it was started again.
+
+    The instance stays stopped, even if it exited in order to reboot.
+    """
     HELD = auto()
-    """The instance was started for a live move. It stays frozen and unrecorded until the move commits."""
+    """The instance was started on the target of a live move, and stays frozen until the move commits.
+
+    Its start is not in the database yet.
+    """
     RECEIVING = auto()
-    """As `HELD`, but an operation handles the exit. The instance is receiving its state, or is being killed."""
+    """The instance is receiving its running state in a live move, or is being killed during that move.
+
+    This differs from `HELD` in that the operation, and not the runner, handles an exit.
+    """
 
 
 class Event(Enum):
@@ -89,7 +98,7 @@ class RunState:
 
     @property
     def is_held(self) -> bool:
-        """Whether the instance waits for the commit of its live move."""
+        """Whether the instance is frozen on the target of a live move, waiting for that move to be committed."""
         return self.phase in (Phase.HELD, Phase.RECEIVING)
 
     @property

@@ -35,7 +35,10 @@ from lxdnode.raft.errors import Stale
 
 logger = structlog.get_logger(__name__)
 SILENT_AFTER = 3.0
-"""Seconds without a heartbeat or a renewal after which the leader revokes a lease. The member can undo that."""
+"""Seconds of silence after which the leader revokes a member's failover lease, as the first step of a failover.
+
+Silence means no heartbeat and no renewal. The member can still acquire a new lease.
+"""
 _RENEW_INTERVAL, _RETRY_INTERVAL, _BARRIER_TIMEOUT = 1.0, 0.2, 2.0
 _KILL_GRACE = 2.0
 """Seconds that the fence gets to kill the instances."""
@@ -43,11 +46,17 @@ _START_TIMEOUT, _EXTEND_TIMEOUT = 3.0, 2.0
 
 
 class NoLease(Unavailable):
-    """A protected instance cannot start, because its member has no lease or is handing the instance over."""
+    """A protected instance cannot start, because it might then run on two members at once.
+
+    Either this member lacks the cluster's permission (its lease), or the instance is failing over.
+    """
 
 
 class LeaseHolder:
-    """Acquires, renews and releases this member's lease. A member that has nothing to protect has none.
+    """Keeps this member's lease, which is the cluster's time-limited permission to run protected instances.
+
+    A member that has nothing to protect has no lease. The fence is the process that kills protected instances when the
+    lease runs out.
 
     Args:
         cgroup_of: Returns the name of an instance's cgroup, whether or not it is running.
@@ -87,7 +96,7 @@ class LeaseHolder:
         self._wake.set()
 
     def want_for_addresses(self, is_wanted: bool) -> None:
-        """Set whether to acquire the lease for fixed addresses, even before this member holds any of them."""
+        """Set whether this member needs a failover lease in order to serve fixed addresses, even if it has none yet."""
         if is_wanted != self._wants_addresses:
             self._wants_addresses = is_wanted
             self._wake.set()
@@ -103,7 +112,10 @@ class LeaseHolder:
 
     @asynccontextmanager
     async def permit(self, instance: Expanded, *, is_arriving: bool = False) -> AsyncIterator[Path | None]:
-        """Register an instance with the fence for a start in the block, if it is protected.
+        """Check that a protected instance may start during the block, and register it with the fence.
+
+        The fence is the process that kills the instance if this member's lease runs out. Nothing is done for an
+        unprotected instance.
 
         Args:
             is_arriving: The instance belongs to another member until its live move is committed.
@@ -146,12 +158,15 @@ class LeaseHolder:
             self._wake.set()
 
     def update_cgroup(self, instance: Expanded) -> None:
-        """Tell the fence the cgroup of an adopted instance, which is known only once the instance is reattached."""
+        """Tell the fence, which kills protected instances if the lease runs out, the cgroup of an adopted instance.
+
+        That cgroup is known only once the daemon has reattached to the instance.
+        """
         if instance.id in self.fence.registered() - self.fence.fenced():
             self.fence.arm(instance.id, self._cgroup_of(instance))
 
     def is_handing_over(self, id: str) -> bool:
-        """Return whether a handover of an instance from this member is pending."""
+        """Return whether a failover of an instance away from this member has been requested, and is still pending."""
         handover = pending_handover(self._node.store.view(), id)
         return handover is not None and handover.source == self._node.member
 
@@ -167,18 +182,21 @@ class LeaseHolder:
                 await live.ended.wait()
 
     def start_later(self, id: str) -> None:
-        """Have `on_fenced` called for an instance once the lease is held."""
+        """Arrange for a protected instance to be started once this member has a valid lease, by calling `on_fenced`."""
         self._refused.add(id)
 
     def forget(self, id: str) -> None:
-        """Forget that a stopped instance was fenced or refused a start, so that `on_fenced` is not called for it."""
+        """Cancel the pending start of a protected instance that was killed or refused a start for lack of a lease.
+
+        `on_fenced` is then not called for the instance.
+        """
         self._refused.discard(id)
         self.fence.disarm(id)
 
     async def announce_stop(
         self, awaited: Collection[str], duration: float = 0, final_replicas: Mapping[str, float] | None = None
     ) -> None:
-        """Record in the lease that this daemon is stopping on purpose.
+        """Tell the cluster, through the lease record, that this daemon is stopping on purpose and has not failed.
 
         Args:
             awaited: IDs of the instances that would lose data in a failover. They wait for the next daemon process.
@@ -196,16 +214,17 @@ class LeaseHolder:
                 await self._next_step()
 
     def stop(self) -> None:
-        """Stop renewing. Also stop the fence and its watchdog, unless a protected instance is starting.
+        """Stop renewing this member's failover lease.
 
-        No protected instance may be running.
+        No protected instance may be running. The fence process and its watchdog are stopped too, unless a protected
+        instance is starting.
         """
         self._is_stopped = True
         if not self._starting:
             self.fence.stop()
 
     async def run(self, _raft: object) -> None:
-        """Maintain the lease until cancelled."""
+        """Acquire, renew and release this member's failover lease as needed, until cancelled."""
         self._token = ""
         while not self._is_stopped:
             self._wake, delay = trio.Event(), _RETRY_INTERVAL
@@ -354,7 +373,7 @@ class LeaseHolder:
         return self._node.store.view().get(LEASES, str(self._node.member))
 
     def listed(self) -> tuple[str, ...]:
-        """Return the IDs of the instances in this member's lease record."""
+        """Return the IDs of the instances that this member's lease record lists. Only those instances can fail over."""
         return record.containers if (record := self._record()) else ()
 
     def _is_local(self, id: str) -> bool:

@@ -7,9 +7,10 @@ from lxdnode.node.store.tables import Tx, View
 
 
 def acquire(tx: Tx, member: int, lease: Lease) -> None:
-    """Replace a member's lease with a new, active one. This cancels a revocation, and any failover not yet committed.
+    """Give a member a new failover lease, which is its time-limited permission to run protected instances.
 
-    The member's deadline must already be at most `lease.duration` seconds away.
+    This cancels a revocation of the previous lease, and any failover that is not committed yet. The member's deadline
+    must already be at most `lease.duration` seconds away.
     """
     tx.put(LEASES, str(member), lease)
 
@@ -28,14 +29,20 @@ def renewed_until(view: View, member: int, token: str, started: float) -> float 
 
 
 def revoke(tx: Tx, member: int, token: str) -> None:
-    """Prevent further renewals of a lease, unless its member has acquired a new one."""
+    """Revoke a member's failover lease, so that it cannot be renewed and will run out.
+
+    Nothing happens if the member has acquired a new lease in the meantime.
+    """
     lease = tx.get(LEASES, str(member))
     if lease and (lease.token, lease.state) == (token, "active"):
         tx.put(LEASES, str(member), msgspec.structs.replace(lease, state="revoked"))
 
 
 def expire(tx: Tx, member: int, token: str) -> bool:
-    """Mark a lease that `ExpiryTimer` has returned as expired. Return False if its member has acquired a new one."""
+    """Mark a revoked failover lease as expired, which allows the member's instances to fail over.
+
+    The lease must come from `ExpiryTimer.due`. Returns False if the member has acquired a new lease.
+    """
     lease = tx.get(LEASES, str(member))
     if lease is None or (lease.token, lease.state) != (token, "revoked"):
         return False

@@ -135,7 +135,7 @@ class Autostart:
         return is_awaited and failover_policy.should_run(instance)
 
     async def report_unstarted(self) -> None:
-        """Record the failures of the instances that have crashed while the daemon was down, and were not started."""
+        """Record a failure for each instance that crashed while the daemon was down, and was not autostarted."""
         runner = self._instances.runner
         await self._instances.restarts.resume()
         for id in runner.reattacher.exited_unseen - self._lease.fence.fenced():

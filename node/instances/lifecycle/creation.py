@@ -252,7 +252,9 @@ def _without_identity(
 
 
 def left_out(request: CreateRequest, wanted: db.InstanceSpec) -> list[str]:
-    """Return the requested settings that a copy does not get, as `KEY` or `DEVICE.KEY`. Volatile keys are omitted.
+    """Return the settings that a client has requested for a copy, but that the copy does not get.
+
+    Each has the form `KEY` or `DEVICE.KEY`. Volatile keys are omitted.
 
     A copy from another server cannot tell the values that its client has chosen from those of its source.
     """

@@ -36,7 +36,10 @@ class HeldAllocations:
         self._root_volumes = root_volumes
 
     def reconcilers(self) -> list[Reconciler]:
-        """Return reconcilers that try a release when an allocation is held, and when an instance stops or moves."""
+        """Return the reconcilers that give quota back to projects after instances' limits were lowered.
+
+        They run when an old amount is recorded as still allocated, and when an instance stops or moves.
+        """
         tables = (HELD_ALLOCATIONS, STATUS, INSTANCES)
         return [
             Reconciler("release the old limits of", table.name, self._ids, self._reconcile, self._has_record)
@@ -62,7 +65,9 @@ class HeldAllocations:
         return _RECHECK_INTERVAL if self._held(id) else None
 
     async def release(self, id: str) -> None:
-        """Return to the project the amounts that an instance no longer uses. The reconcilers retry the rest.
+        """Give back to an instance's project the quota that the instance no longer uses after its limits were lowered.
+
+        The reconcilers retry whatever cannot be given back yet.
 
         A busy instance is skipped: it may be starting with the old limits, or its update may be rolled back.
         """

@@ -34,7 +34,10 @@ class Sender:
             idle.set()
 
     async def check(self, response: HttpResponse) -> None:
-        """Raise the error in the target's response, if any. A failure of this side comes first in its message."""
+        """Raise the error in the target member's response to a move, if there is one.
+
+        If sending failed on this member too, the message begins with that failure.
+        """
         try:
             response.metadata()
         except NodeError as error:

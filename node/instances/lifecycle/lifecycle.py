@@ -450,7 +450,7 @@ class Lifecycle:
                 await self._start(id, stateful)
 
     async def record_temporary_stop(self, id: str) -> None:
-        """Record an instance as stopped but meant to run, if it has exited while the caller held its lock.
+        """Record that an instance is stopped but should run, if it has exited while the caller held its lock.
 
         The result is the same as after `stop_temporarily`. The caller starts the instance again.
         """
@@ -808,7 +808,10 @@ class Lifecycle:
             yield record
 
     def check_not_failing_over(self, id: str) -> None:
-        """Raise NodeError if an instance is being handed over, because a change could miss its last replication."""
+        """Raise NodeError if a failover of an instance is pending.
+
+        A change made now could miss the instance's last replication, and be lost.
+        """
         if self._lease.is_handing_over(id):
             raise instance_busy("failover")
 

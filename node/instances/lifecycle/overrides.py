@@ -31,11 +31,11 @@ class MoveOverrides:
 
     @property
     def pool(self) -> str:
-        """The pool of the root disk among the devices, or ""."""
+        """The storage pool that the overriding devices give to the root disk, or "" if they give none."""
         return next((device.get("pool", "") for device in self.devices.values() if is_root(device)), "")
 
     def settings(self, view: View, old: Expanded) -> dict[str, Any]:
-        """Return the keyword arguments of `db.update`. The root disk stays in the instance's current pool."""
+        """Return the overrides as keyword arguments for `db.update`. The root disk stays in its current pool."""
         profiles = old.profiles if self.profiles is None else self.profiles
         devices = old.record.devices | self.devices
         expanded = _expand_devices(view, old.project, profiles, devices)

@@ -70,7 +70,7 @@ class Removals:
             await self._node.delete_records(delete_record, "delete record of snapshot")
 
     def resume(self, id: str, instance: Instance) -> None:
-        """Take over the unfinished deletions of an earlier daemon process, or of the instance's previous member."""
+        """Continue the deletions that an earlier daemon process, or an instance's previous member, left unfinished."""
         if instance.phase == "deleting" or (instance.phase == "created" and self._unfinished_snapshots(id)):
             self._node.jobs.request(_FINISH, id, self._finish)
 

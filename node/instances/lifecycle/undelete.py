@@ -95,7 +95,7 @@ class Undelete:
         self._maas = maas
 
     async def check(self, request: Request) -> Result:
-        """Try a restore on the database without committing it, and return what it would do."""
+        """Simulate a restore from the trash without changing the database, and return what the restore would do."""
         await self._node.wait_until_ready()
         results: list[Result] = []
         await self._node.store.dry_run_pure(lambda tx: results.append(self._plan(tx, request)))

@@ -89,7 +89,11 @@ class ApplicationStart:
             raise DriverError(f"{prefix}: {error.filename}: {format_os_error(error)}") from None
 
     def lock(self) -> int:
-        """Create the empty command file, and return a descriptor that holds its lock. This call blocks."""
+        """Create the empty file from which the container's init reads its command, and lock that file.
+
+        The init waits for the lock, so the application starts only when the returned descriptor is closed. This call
+        blocks.
+        """
         shutil.rmtree(self._paths.application, ignore_errors=True)
         self._paths.tools.mkdir(parents=True)
         self._paths.tools.chmod(0o755)
@@ -179,7 +183,7 @@ class ApplicationStart:
         )
 
     async def finish(self, view: View, storage: Storage, live: ContainerHandle) -> None:
-        """Configure the network and the volumes of the started container, and write the command file."""
+        """Configure the started container's network and volumes, and write the command for its init to run."""
         instance = self._instance
         volumes = [
             path
@@ -240,7 +244,10 @@ def _moved(parts: Sequence[Part], targets: Mapping[str, str]) -> list[Part]:
 
 
 def place_hotplugged(live: ContainerHandle, parts: Sequence[Part]) -> list[Part]:
-    """Return a new device's parts with mount points that are free of symlinks. Blocks, and may raise OSError."""
+    """Resolve the symlinks in the mount points of a device that is added to a running application container.
+
+    Returns the device's parts with those mount points. This call blocks, and may raise OSError.
+    """
     paths = [part.path for part in parts if isinstance(part, Mount)]
     if not paths:
         return list(parts)
@@ -252,7 +259,7 @@ def place_hotplugged(live: ContainerHandle, parts: Sequence[Part]) -> list[Part]
 async def starting(
     instance: Expanded, paths: ContainerPaths, rootfs: Path, disk_map: IdMap
 ) -> AsyncIterator[ApplicationStart | None]:
-    """Hold back a container's application until the block ends. Yields None for a system container."""
+    """Keep a container's application from starting until the block ends. Yields None for a system container."""
     paths.wait_status.unlink(missing_ok=True)
     if not is_application(instance.config):
         yield None

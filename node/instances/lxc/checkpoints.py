@@ -99,7 +99,10 @@ class Checkpoints(CheckpointStore):
         )
 
     async def predump(self, id: str, live: ContainerHandle, config: Mapping[str, str]) -> list[int]:
-        """Pre-dump if `migration.incremental.memory` is enabled and the kernel can track dirty pages."""
+        """Dump a running container's memory in advance, so that its final checkpoint has less to write.
+
+        This is done only if `migration.incremental.memory` is enabled and the kernel can track dirty pages.
+        """
         if not is_true(config.get("migration.incremental.memory")) or not await checkpoint.can_track_memory():
             return []
         goal, iterations = (config.get(f"migration.incremental.memory.{key}", "") for key in ("goal", "iterations"))
@@ -125,7 +128,10 @@ class Checkpoints(CheckpointStore):
         predumps: Sequence[int] = (),
         directory: Path | None = None,
     ) -> AsyncIterator[None]:
-        """Dump with CRIU. After any failure or daemon exit, the container resumes and no checkpoint is kept."""
+        """Checkpoint a container with CRIU, and keep it frozen during the block.
+
+        After any failure or daemon exit, the container resumes and no checkpoint is kept.
+        """
         if interception.pid_file(live.paths.devices).exists():
             raise DriverError(
                 f"Cannot checkpoint container {live.running.name}: CRIU cannot restore system call interception. "

@@ -39,7 +39,7 @@ _BACKLOG = 16
 
 
 class ContainerPaths(InstancePaths):
-    """Adds the files that only a container has."""
+    """The paths of a container's logs and runtime files, including those that virtual machines lack."""
 
     def __init__(self, directory: Path, name: str) -> None:
         super().__init__(directory, name)

@@ -40,7 +40,9 @@ class _Destination(msgspec.Struct, frozen=True):
 
 
 async def update(node: Node, overlays: Overlays, instance: Expanded, live: ContainerHandle) -> None:
-    """Install or correct the rules of a container's attached proxy devices, once its network is configured.
+    """Install or correct the forwarding rules for a container's proxy devices that have `keep_source`.
+
+    Call this once the container's network is configured.
 
     Raises:
         DriverError: The rules of a device could not be installed.

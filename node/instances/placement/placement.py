@@ -131,7 +131,10 @@ class Launches:
         return number
 
     async def run(self, raft: RaftNode) -> None:
-        """Forget each launch when its instance is recorded, because it may be deleted before the next launch."""
+        """Stop counting each pending launch as soon as its instance is in the database, until cancelled.
+
+        Checking only at the next launch would miss an instance that has been deleted by then.
+        """
         async with raft.watch(INSTANCES.name) as changes:
             async for _ in changes:
                 self._prune(self._node.store.view())
@@ -405,7 +408,7 @@ def lacks_hypervisor(view: View, number: int, hypervisor: str) -> str:
 
 
 def unscheduled(view: View, number: int, group: str = "") -> str:
-    """Return why a member is not chosen automatically, optionally from a group, or "" if it can be."""
+    """Return why automatic placement skips a member, optionally within a cluster group, or "" if it does not."""
     settings = settings_of(view, number)
     if group and group not in settings.groups:
         return f'is not in the group "{group}"'
@@ -414,7 +417,10 @@ def unscheduled(view: View, number: int, group: str = "") -> str:
 
 
 def unscheduled_for(view: View, number: int, workload: Workload) -> str:
-    """Return why a member is not chosen automatically for an instance, given the instance's cluster group, or ""."""
+    """Return why automatic placement skips a member for an instance, or "" if it does not.
+
+    This takes the instance's cluster group into account.
+    """
     group = _cluster_group(view, workload)
     return unscheduled(view, number, group if group and _may_target(view, workload.project, group) else "")
 

@@ -48,7 +48,10 @@ def create(tx: Tx, group: PlacementGroup) -> None:
 
 
 def replace(tx: Tx, group: PlacementGroup) -> None:
-    """Replace the description and configuration of a group. Raises Invalid if its instances break a new strict rule."""
+    """Replace the description and configuration of a placement group.
+
+    Raises Invalid if the group's instances would break a new strict policy.
+    """
     id, old = tx.get_by_name(PLACEMENT_GROUPS, group.name, group.project)
     new = _validated(group)
     is_new_rule = (new.is_strict, new.is_spread) != (old.is_strict, old.is_spread)
@@ -59,7 +62,7 @@ def replace(tx: Tx, group: PlacementGroup) -> None:
 
 
 def rename(tx: Tx, project: str, name: str, new: str) -> None:
-    """Rename a group that no instance or profile uses."""
+    """Rename a placement group that no instance or profile uses."""
     id, group = _unused(tx, project, name, "rename")
     _register(tx, project, new, id)
     tx.release_name(PLACEMENT_GROUPS.kind, name, project)
@@ -67,26 +70,26 @@ def rename(tx: Tx, project: str, name: str, new: str) -> None:
 
 
 def delete(tx: Tx, project: str, name: str) -> None:
-    """Delete a group that no instance or profile uses."""
+    """Delete a placement group that no instance or profile uses."""
     tx.delete(PLACEMENT_GROUPS, _unused(tx, project, name, "delete")[0])
     tx.release_name(PLACEMENT_GROUPS.kind, name, project)
 
 
 def find(view: View, project: str, config: Mapping[str, str]) -> PlacementGroup | None:
-    """Return the group that an instance's expanded configuration names, or None."""
+    """Return the placement group that an instance's expanded configuration names, or None."""
     name = config.get(PLACEMENT_GROUP)
     id = view.find(PLACEMENT_GROUPS.kind, name, project) if name else None
     return view.get(PLACEMENT_GROUPS, id) if id else None
 
 
 def locations(view: View, group: PlacementGroup) -> dict[str, int]:
-    """Return the member IDs of a group's instances, by instance ID."""
+    """Return the ID of the member that each instance of a placement group is on, by instance ID."""
     instances = ((id, view.get(INSTANCES, id)) for id in _users(view, group, INSTANCES.kind))
     return {id: instance.member for id, instance in instances if instance and instance.phase != "deleting"}
 
 
 def used_by(view: View, group: PlacementGroup) -> list[str]:
-    """Return the URLs of the instances and profiles that use a group."""
+    """Return the URLs of the instances and profiles that use a placement group."""
     instances = filter(None, (view.get(INSTANCES, id) for id in _users(view, group, INSTANCES.kind)))
     profiles = filter(None, (view.get(PROFILES, id) for id in _users(view, group, PROFILES.kind)))
     urls = [url("instances", instance.name, project=group.project) for instance in instances]
@@ -94,14 +97,20 @@ def used_by(view: View, group: PlacementGroup) -> list[str]:
 
 
 def best_members(group: PlacementGroup, others: Counter[int], candidates: Collection[int]) -> list[int]:
-    """Return the candidates that follow a group's policy best, given the number of its other instances by member ID."""
+    """Return the candidate members that best satisfy a placement group's policy of spreading or packing instances.
+
+    The choice depends on how many of the group's other instances each member has.
+    """
     choose = min if group.is_spread else max
     best = choose((others[number] for number in candidates), default=0)
     return [number for number in candidates if others[number] == best]
 
 
 def refusal(group: PlacementGroup, others: Counter[int], member: int) -> str:
-    """Return why a strict group accepts no new instance on a member, or "". The text is the end of a sentence."""
+    """Return why a strict placement group allows no new instance on a member, or "" if it allows one.
+
+    The text continues a sentence whose subject is the member.
+    """
     if group.is_strict and group.is_spread and others[member]:
         return f'already has an instance of the strict placement group "{group.name}"'
     if group.is_strict and not group.is_spread and others[member] < max(others.values(), default=0):
@@ -110,7 +119,7 @@ def refusal(group: PlacementGroup, others: Counter[int], member: int) -> str:
 
 
 def violation(view: View, group: PlacementGroup) -> str:
-    """Describe how the instances of a group break its policy, or return ""."""
+    """Describe how the instances of a placement group break its policy, or return "" if they do not."""
     counts = Counter(locations(view, group).values())
     subject = f'Placement group "{group.name}" of project "{group.project}"'
     if group.is_spread:
@@ -122,7 +131,7 @@ def violation(view: View, group: PlacementGroup) -> str:
 
 
 def update_memberships(tx: Tx) -> None:
-    """Record which groups the instances and profiles that a transaction writes belong to.
+    """Record the placement group of each instance and profile that a transaction writes.
 
     Raises:
         Invalid: A group does not exist, or is strict and cannot take an instance where it is.

@@ -14,7 +14,7 @@ from lxdnode.node.store.tables import View
 
 
 def task(node: Node) -> Task:
-    """Return the background task that keeps this member's `VmFeatures` current."""
+    """Return the background task that records this member's CPU and QEMU features (`VmFeatures`) in the database."""
     return Task("vm-features", partial(_publish, node), after=node.ready, tables=[MEMBERS.name, SETTINGS.name])
 
 
@@ -31,7 +31,10 @@ async def _publish(node: Node) -> None:
 
 
 def common_cpu(view: View, own: Collection[str]) -> str:
-    """Return the best CPU that a host with the features `own` shares with all members, including offline ones."""
+    """Return the best CPU model that this host and all other members support, including offline members.
+
+    A virtual machine with that CPU can move live to any of them. `own` has this host's features.
+    """
     records = (view.get(VM_FEATURES, str(member.number)) for member in members(view) if _runs_vms(view, member))
     return features.best_cpu(own, [record.names for record in records if record])
 

@@ -88,7 +88,10 @@ class Checkpoints(CheckpointStore):
                         await self.resume(live)
 
     async def discard(self, id: str) -> None:
-        """Durably delete a saved state and its intent record, if they exist. Call this before the guest runs."""
+        """Durably delete a virtual machine's saved state and its crash recovery record, if they exist.
+
+        Call this before the guest runs, because the state no longer fits the disk afterwards.
+        """
         state = self.checkpoint_path(id)
         if await trio.to_thread.run_sync(os.path.lexists, state):
             await fsutil.remove(state)
@@ -96,7 +99,10 @@ class Checkpoints(CheckpointStore):
         await self.clear_intent(id)
 
     async def reattach(self, live: VmHandle) -> None:
-        """Undo what the previous daemon process left of a save, copy or migration. The runner resumes the guest."""
+        """Clean up after a save, copy or migration of a virtual machine that a daemon restart has interrupted.
+
+        The runner resumes the guest afterwards.
+        """
         await undo_logs.abort(live.machine.monitor)
         for disk in live.live_disks().values():
             await disk.reset()
@@ -105,10 +111,11 @@ class Checkpoints(CheckpointStore):
         await live.guest.attach()
 
     async def saved_layout(self, instance: Expanded, spec: StartSpec, configured: Layout) -> Layout:
-        """Return the layout of the machine whose state a stateful start loads.
+        """Return the virtual hardware with which a virtual machine's state was saved, for a stateful start.
 
         Raises:
-            NodeError: It is unreadable, or differs from `configured` in what a project can limit or require.
+            NodeError: The saved layout is unreadable, or differs from `configured` in a setting that a project can
+                limit or require.
         """
         if spec.incoming:
             return msgspec.json.decode(spec.incoming.layout, type=Layout)

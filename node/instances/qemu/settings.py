@@ -23,7 +23,7 @@ _MAX_THREADS = "4096"
 
 
 def new_layout(instance: Expanded, cgroups: cgroup.Layout, cpu: str) -> Layout:
-    """Return the hardware for a boot. Raises Invalid."""
+    """Return the virtual hardware with which a virtual machine boots, from its configuration. Raises Invalid."""
     cpus = cpu_count(instance.config, cgroups)
     on_pci = sum(
         device["type"] == "nic" or is_share(device) or bus_of(device) != "virtio-scsi"
@@ -72,7 +72,10 @@ def firmware(config: Mapping[str, str]) -> Firmware:
 
 
 def cgroup_settings(config: Mapping[str, str], cgroups: cgroup.Layout) -> list[cgroup.Setting]:
-    """Return the limits for QEMU and its helpers. Memory has none (drivers/DESIGN.md, "Virtual machines")."""
+    """Return the cgroup limits for a virtual machine's QEMU process and its helper processes.
+
+    There is no memory limit among them (drivers/DESIGN.md, "Virtual machines").
+    """
     available = limits.usable_cpus(cgroups)
     allowance = parse_allowance(text) if (text := config.get("limits.cpu.allowance")) else None
     disk_priority = config.get("limits.disk.priority")
@@ -85,7 +88,10 @@ def cgroup_settings(config: Mapping[str, str], cgroups: cgroup.Layout) -> list[c
 
 
 def uuid_of(config: Mapping[str, str], key: str) -> str:
-    """Return a key's UUID in the form that QEMU takes. Raises Invalid, because an import can bring any text."""
+    """Return the UUID in a configuration key, in the form that QEMU takes.
+
+    Raises Invalid if the value is not a UUID, because an imported instance can have any text there.
+    """
     try:
         return str(uuid.UUID(config[key]))
     except ValueError:
@@ -93,7 +99,7 @@ def uuid_of(config: Mapping[str, str], key: str) -> str:
 
 
 def raw_arguments(config: Mapping[str, str]) -> list[str]:
-    """Return the words of `raw.qemu`. Raises Invalid."""
+    """Split `raw.qemu` into command-line arguments for QEMU. Raises Invalid."""
     try:
         return shlex.split(config.get("raw.qemu", ""))
     except ValueError as error:

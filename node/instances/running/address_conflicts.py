@@ -51,7 +51,7 @@ class AddressGuard:
         """The addresses of each running instance, with the attached devices that they were derived from."""
 
     def held(self) -> dict[tuple[str, str], str]:
-        """Return the ID of the instance that holds each (bridge, address) on this member."""
+        """Return the ID of the instance that uses each address on this member, keyed by (bridge, IP or MAC address)."""
         return {address: id for id, addresses in self._holders() for address in addresses}
 
     def _holders(self) -> list[tuple[str, Addresses]]:

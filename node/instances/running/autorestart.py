@@ -70,7 +70,7 @@ class AutoRestarts:
         """When each restart is due."""
 
     def facts(self, live: InstanceHandle) -> ExitFacts:
-        """Return what is known about an instance's exit, except for the health of its pools.
+        """Collect the facts that decide whether an instance is restarted after its exit, except for its pools' health.
 
         The exit counts as a crash until its kind is known.
         """
@@ -102,7 +102,10 @@ class AutoRestarts:
         )
 
     async def schedule(self, id: str, failure: Failure, event: str = "") -> None:
-        """Record a locked instance's failure, and restart it after twice as long a delay as last time."""
+        """Record an instance's failure, and schedule its restart with twice the previous delay.
+
+        The caller must hold the instance's lock.
+        """
         failure = replace(failure, restarts=failure.restarts + 1, restarted_by=self._node.member)
         due = trio.current_time() + restart_delay(failure.restarts)
         self._waiting[id] = due
@@ -145,7 +148,7 @@ class AutoRestarts:
                     await self._runner.start(id, stateful=self._reports.expand_with_pending(id).status.stateful)
 
     async def give_up(self, id: str, reason: str) -> None:
-        """Record that a locked, stopped instance must not start by itself.
+        """Record that a stopped instance must not start by itself. The caller must hold the instance's lock.
 
         If the instance was meant to run, this is recorded as a failure.
         """
@@ -181,14 +184,20 @@ class AutoRestarts:
         return is_outage(failure, expand(self._node.store.view(), id).config)
 
     async def leave_stopped(self, id: str) -> None:
-        """Leave a locked instance stopped on purpose, if it is waiting for a restart or is down."""
+        """Record that an instance is now stopped on purpose, if it was awaiting a restart or had failed.
+
+        The caller must hold the instance's lock.
+        """
         if self._waiting.get(id) or self.is_down(id):
             self.cancel(id)
             await self._reports.report(id, STOPPED, "instance-stopped")
             await self._delete_ephemeral(id)
 
     async def resume(self) -> None:
-        """Conclude the restarts that an earlier daemon process has recorded. Call this after the autostart."""
+        """Deal with the automatic restarts that were still pending when the previous daemon process ended.
+
+        Call this after the autostart.
+        """
         for id, _recorded in self._node.store.view().all(FAILURES):
             failure = self._reports.failure(id)
             if not failure or failure.restarted_by != self._node.member or id in self._waiting:

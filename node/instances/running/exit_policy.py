@@ -22,7 +22,7 @@ class Next(Enum):
     AWAIT_FAILOVER = auto()
     """The instance should still run. Failover starts it, on this member or on another."""
     AWAIT_MOVE = auto()
-    """The instance should still run. An evacuation or a handover to another member starts it."""
+    """The instance should still run. The evacuation or requested failover that stopped it will start it."""
     STAY_STOPPED = auto()
     """The instance is meant to be stopped."""
     STAY_DOWN = auto()

@@ -67,7 +67,10 @@ class Reattacher:
                 yield expand(view, id), running
 
     async def sync_state_later(self, id: str, live: InstanceHandle) -> None:
-        """Wait for a reattached instance's cgroups, then undo any leftover freeze and record its state."""
+        """Record the state of an instance that was found running at daemon startup, once its cgroups are usable.
+
+        A freeze that the previous daemon process left behind is undone first.
+        """
         await live.running.wait_for_cgroups()
         async with self._node.locks.hold(id, Action.REATTACH):
             try:

@@ -74,7 +74,7 @@ logger = structlog.get_logger(__name__)
 _UPDATE = JobKind("update", INSTANCES.name)
 _REATTACH = JobKind("reattach to", INSTANCES.name)
 NewDrivers = Callable[[Node, Storage, Overlays, VolumeShifter], Drivers]
-"""Constructs the instance drivers, which share the shifter of custom volumes."""
+"""Factory for the instance drivers. All drivers share one `VolumeShifter` for the owners of custom volumes."""
 InstanceCallback = Callable[[str, InstanceHandle], Awaitable[None]]
 """Callback that takes the ID and handle of an instance that is running or has just exited."""
 _MAX_CONCURRENT_UPDATES, _SLOT_TIMEOUT = 4, 0.5
@@ -222,7 +222,7 @@ class Runner:
 
     @property
     def host(self) -> instance_db.Host:
-        """The properties of this host that instance transactions need."""
+        """The properties of this host that database transactions on instances need, such as its UID/GID range."""
         member = find_member(self._node.store.view(), self._node.member)
         return instance_db.Host(
             self._node.member, member.incarnation if member else 0, self.range, self._node.directory / POOLS
@@ -297,7 +297,10 @@ class Runner:
                 self.transition(live, Event.RELEASE)
 
     def cgroup_of(self, instance: Expanded) -> str:
-        """Return the name of the cgroup in which an instance runs or would be started, for fencing."""
+        """Return the name of the cgroup in which an instance runs or would be started.
+
+        The fence needs that name to kill a protected instance.
+        """
         live = self._live.get(instance.id)  # An adopted instance has the cgroup of its former record.
         driver = self.driver(instance.type)
         return (live and live.running.cgroup) or driver.cgroup_name(instance.id, instance.qualified_name)

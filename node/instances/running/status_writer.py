@@ -121,7 +121,9 @@ class StatusWriter:
         self._is_resumed = False
 
     def resume(self, stopped: Iterable[str]) -> None:
-        """Commit the reports left by a previous daemon process. Call this once the running instances are known.
+        """Write to the database the status changes that a previous daemon process could not commit.
+
+        Call this once the running instances are known.
 
         Args:
             stopped: IDs of the instances that stopped while the daemon was down.

@@ -69,7 +69,9 @@ async def write_to_memory(live: InstanceHandle, descriptor: int, chunks: AsyncIt
 async def release_at_stop(
     jobs: WorkQueue, id: str, live: InstanceHandle | None, descriptor: int
 ) -> AsyncIterator[None]:
-    """Replace an open tmpfs file with an empty one if its container has a memory limit and stops during the block.
+    """Free the memory of an open tmpfs file if its container stops during the block and has a memory limit.
+
+    The open file is replaced with an empty one.
 
     A stalled download would keep the whole tmpfs in memory, while the next start gets the full limit again.
     """

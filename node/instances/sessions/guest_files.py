@@ -26,13 +26,17 @@ class GuestFile:
         self._path = "/" + path.lstrip("/")
 
     async def status(self) -> Status:
-        """Return the metadata, without following a final symlink."""
+        """Return the metadata of the file in the guest. If the path is a symlink, it is not followed."""
         async with self._session() as client:
             status = await client.status(self._path)
         return replace(status, type="file") if status.type == "special" else status
 
     async def read(self) -> tuple[Status, list[str] | str | bytes | None]:
-        """Return the metadata and a directory's entries, a symlink's target, or a file's content unless it is large."""
+        """Return the metadata of the path in the guest, together with its content.
+
+        The content is a directory's entries, a symlink's target, or a file's data. The data of a large file is left
+        out.
+        """
         async with self._session() as client:
             status = await client.status(self._path)
             if status.type == "directory":

@@ -23,7 +23,10 @@ def remove(state: Path, ids: Iterable[str]) -> None:
 
 
 def set_aside(state: Path, names: Mapping[str, str], directory: str) -> Path:
-    """Move backup files, given as names by ID, into a subdirectory under their names. Return that directory."""
+    """Keep exported backup files by moving them into a subdirectory, and return that subdirectory.
+
+    Each file is renamed from its ID to the backup's name. The backups are given as names by ID.
+    """
     target = state / "backups" / directory
     target.mkdir(mode=0o700, parents=True, exist_ok=True)
     for id, name in names.items():

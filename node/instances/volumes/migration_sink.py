@@ -98,12 +98,15 @@ class InstanceSink:
 
     @property
     def volume(self) -> dict[str, str]:
-        """The `user.*` keys of the source's root volume. LXD sends them in a message that is not supported."""
+        """The `user.*` keys of the source's root volume.
+
+        These are missing if the source is LXD, which sends them in a message that is not supported.
+        """
         return self._sink.header.volume
 
     @property
     def disk_idmap(self) -> str:
-        """The ID map by which the source's files are shifted on disk."""
+        """The UID/GID map that the owners of the source's files follow."""
         return idmap.encode(self._sink.header.idmap)
 
     async def exchange_headers(self, pool: str) -> tuple[Snapshot, ...]:
@@ -138,13 +141,19 @@ class InstanceSink:
         return await compute(lambda: tuple(snapshot_db.within_bounds(view, record) for record in records))
 
     async def snapshot_ids(self, pool: str) -> dict[str, str]:
-        """Return the IDs of the source's snapshots by name, oldest first, or {} if it cannot send streams to a pool."""
+        """Return the storage IDs of the source's snapshots by name, oldest first, to find a common snapshot.
+
+        The result is {} if the source cannot send btrfs or ZFS streams that the pool can receive.
+        """
         if not self._sink.offers_streams(self._accepted_format(pool)):
             return {}
         return {snapshot.name: snapshot.id for snapshot in self._sink.header.snapshots if snapshot.id}
 
     async def request(self, snapshots: Collection[str], base: str) -> None:
-        """Ask the source for a refresh with the named snapshots, as streams if `base` names a common snapshot."""
+        """Ask the source to send the named snapshots and the instance's files for a refresh.
+
+        If `base` names a snapshot that both sides have, they arrive as incremental btrfs or ZFS streams.
+        """
         if "delete" not in self._sink.header.features:
             raise NodeError(
                 "Cannot refresh: the source server cannot transfer file deletions (no rsync delete feature)"
@@ -159,7 +168,7 @@ class InstanceSink:
 
     @asynccontextmanager
     async def streams(self, snapshots: Collection[str], base: str) -> AsyncIterator[tuple[Sequence[Subvolume], Fetch]]:
-        """Yield the list of the streams that `request` has asked for, and the function that receives each of them."""
+        """Yield the list of btrfs or ZFS streams that `request` has asked for, and a function that receives each."""
 
         async def fetch(subvolume: Subvolume, consume: Consumer) -> None:
             await self._sink.receive_stream(self._progress_name(subvolume.snapshot), consume)

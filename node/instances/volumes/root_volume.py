@@ -100,7 +100,7 @@ class RootVolumes:
         return created_snapshots
 
     async def undo_creation(self, id: str) -> None:
-        """Delete whatever `create` has made for an instance, and then the intent record that lists it."""
+        """Delete whatever `create` has made for an instance, and then the crash recovery record of that creation."""
         if (intent := self._node.local_state.get(VOLUMES, id)) and intent.work == "create":
             await self._remove_unless_name_reused(id, intent)
             await self.clear_intent(id)
@@ -111,7 +111,7 @@ class RootVolumes:
         await fsutil.sync_directories(path)
 
     async def remove_stale_logs(self, name: str) -> None:
-        """Remove the logs under a qualified name, before an instance gets that name on this member."""
+        """Remove the logs that an earlier instance has left under a name, before that name is reused here."""
         if (paths := self._runner.paths(name)).logs.exists():
             await trio.to_thread.run_sync(paths.remove_logs)
 
@@ -246,7 +246,10 @@ class RootVolumes:
             return True
 
     async def prepare_project_move(self, instance: Expanded, moved: Expanded) -> None:
-        """Apply the size that an instance has in its new project, or raise Forbidden if that evades a disk limit."""
+        """Resize an instance's root disk to the size that it will have in its new project.
+
+        Raises Forbidden if the move would get around that project's disk limit.
+        """
         limit = self._storage.disk_limit(instance.record.pool, moved.project)
         limit.check_pool()
         await self.check_fits(moved, root_volume(instance.record))
@@ -375,7 +378,7 @@ class RootVolumes:
         await trio.to_thread.run_sync(self._runner.rename, old, new)
 
     def has_pending_rename(self, id: str) -> bool:
-        """Return whether an instance has an intent record for an unfinished rename."""
+        """Return whether a rename of an instance was begun, and has been neither completed nor rolled back."""
         intent = self._node.local_state.get(VOLUMES, id)
         return intent is not None and intent.work == "rename"
 

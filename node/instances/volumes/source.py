@@ -141,7 +141,7 @@ class BackupSource(InstanceSource):
 
 @dataclass(frozen=True, kw_only=True)
 class FilesSource(InstanceSource):
-    """Instance source: the files of one volume without snapshots, and the check that they must pass."""
+    """Instance source: the files of one volume without snapshots, with a function that validates them."""
 
     files: Source
     validate: Validate

@@ -29,7 +29,7 @@ class RootfsLayout:
     has_final_pass = True
     """Whether a running instance is migrated in two passes, and frozen only for the second."""
     has_streams = True
-    """Whether LXD's optimized backups and migrations describe this layout."""
+    """Whether LXD's optimized backups and migrations, which use btrfs or ZFS streams, support this kind of volume."""
     is_shifted = True
     """Whether the owners of the files follow an ID map."""
     backup_yaml = archive.BACKUP_YAML
@@ -44,18 +44,21 @@ class RootfsLayout:
         await trio.Path(path / "rootfs").mkdir(mode=0o755)
 
     async def adapt(self, instance: Expanded, driver: Driver, files: Volume) -> None:
-        """Store the files of a new volume in the way that suits the instance. After a failure, discard the volume."""
+        """Adjust how a new volume's files are stored to suit the instance, such as whether btrfs uses copy-on-write.
+
+        After a failure, the caller must discard the volume.
+        """
 
     def volume_size(self, instance: Expanded) -> str:
         """Return the size that the volume needs for the root disk device, or "" for no limit."""
         return root_disk(instance.devices)[1].get("size", "")
 
     def sized_for(self, storage: Storage, instance: Expanded, needed: int, *, is_image: bool) -> Expanded:
-        """Return a new instance with room for its source, whose disk has `needed` bytes."""
+        """Return a new instance with a root disk that is large enough for its source, whose disk has `needed` bytes."""
         return instance
 
     async def initial_keys(self, storage: Storage, instance: Instance) -> dict[str, str]:
-        """Return the keys to record for a volume that has just been filled."""
+        """Return the configuration keys to record for a root volume that has just been filled from its source."""
         return {}
 
     async def check_fits(self, storage: Storage, instance: Expanded, files: Volume) -> None:
@@ -64,7 +67,10 @@ class RootfsLayout:
         await limit.check_fits(files, root_quota(instance), instance.name)
 
     async def device_size(self, storage: Storage, instance: Expanded, files: Volume) -> int:
-        """Return the bytes that `set_quota` gives a block device with the contents of `files`, or 0 for any size."""
+        """Return the size in bytes that `set_quota` would give a volume's block device if it held `files`.
+
+        The result is 0 if any size will do.
+        """
         return parse_size(self.volume_size(instance))
 
     async def set_quota(self, storage: Storage, instance: Instance, size: str, project: str) -> None:
@@ -156,12 +162,15 @@ class DiskLayout:
 
 
 def layout_of(instance_type: str) -> RootfsLayout | DiskLayout:
-    """Return the layout of an instance type's root volume."""
+    """Return the object that knows how the root volume of an instance type is sized, archived and transferred."""
     return DiskLayout() if instance_type == VIRTUAL_MACHINE else RootfsLayout()
 
 
 def root_size(instance: Expanded) -> str:
-    """Return the `size` of a container's root disk device or "", and for a virtual machine that of its volume."""
+    """Return the size that an instance's root volume needs, or "" for no limit.
+
+    For a container, this is the `size` of its root disk device.
+    """
     return layout_of(instance.type).volume_size(instance)
 
 

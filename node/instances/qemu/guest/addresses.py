@@ -31,7 +31,7 @@ async def leased(node: Node, id: str, device: str, nic: Nic) -> list[Address]:
 
 
 async def open_socket(nic: Nic, address: Address) -> socket.socket:
-    """Return a TCP socket for connecting to a leased address, confined to the NIC's overlay or bridge."""
+    """Return a TCP socket for connecting to a guest's IP address, confined to the overlay or bridge of its NIC."""
     family = socket.AF_INET if address.family == "inet" else socket.AF_INET6
     if nic.namespace:
         return await Namespace(Path(nic.namespace)).call(socket.socket, family)

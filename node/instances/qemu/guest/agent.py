@@ -82,11 +82,14 @@ class Agent:
         self._seen_at = trio.current_time()
 
     def expect_replug(self) -> None:
-        """Make connections wait until the guest has found its new vsock device, for which there is no event."""
+        """Make new connections to the agent wait until the guest has detected its re-added vsock device.
+
+        No event signals that moment.
+        """
         self._retry_until = trio.current_time() + scaled_timeout(_REPLUG_SECONDS)
 
     async def connect(self) -> trio.abc.Stream:
-        """Open an authenticated connection, which the caller closes."""
+        """Open an authenticated connection to the guest's agent. The caller closes the connection."""
         with time_limit():
             while True:
                 with suppress(OSError, trio.BrokenResourceError):
@@ -98,7 +101,7 @@ class Agent:
                 await trio.sleep(0.1)
 
     async def request(self, method: str, path: str, body: object = None) -> connection.HttpResponse:
-        """Send one request on a new connection."""
+        """Send one HTTP request to the guest's agent, on a new connection."""
         async with await self.connect() as stream:
             return await exchange(stream, method, path, body)
 

@@ -28,7 +28,7 @@ _CLOCK_TOLERANCE = datetime.timedelta(days=3650)
 
 
 class Credentials(msgspec.Struct, frozen=True):
-    """The key pairs of one boot."""
+    """The TLS key pairs with which the host and a guest's agent authenticate each other during one boot."""
 
     host: keypair.KeyPair
     agent: keypair.KeyPair
@@ -74,7 +74,7 @@ class AgentTLS:
         self._thread = trio.CapacityLimiter(1)
 
     async def secure(self, plain: trio.SocketStream, *, is_client: bool) -> TLSStream:
-        """Perform the handshake, or close the stream and raise trio.BrokenResourceError."""
+        """Perform the TLS handshake with the agent. On failure, close the stream and raise trio.BrokenResourceError."""
         try:
             stream = TLSStream(plain, self._context, is_client=is_client)
             await stream.do_handshake(lambda step: trio.to_thread.run_sync(step, limiter=self._thread))

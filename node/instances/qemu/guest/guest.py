@@ -73,7 +73,7 @@ class Guest:
     async def prepare(
         self, instance: Expanded, volume: Path, uid: int, spawn: vsock.Spawn, incoming: bool
     ) -> tuple[list[str], list[int]]:
-        """Write the share for QEMU's user `uid`, and create the vsock device.
+        """Write the directory that the guest mounts as `config`, for QEMU's user `uid`, and create the vsock device.
 
         Args:
             incoming: The guest's memory will be restored. Call `attach` afterwards.
@@ -174,7 +174,7 @@ class Guest:
         return agent
 
     async def run(self, live: InstanceHandle, devlxd: DevlxdHandler) -> None:
-        """Serve the guest until cancelled, or until QEMU exits. This raises no errors."""
+        """Serve the requests of the guest's agent until cancelled, or until QEMU exits. This raises no errors."""
         try:
             if self._state.cid:
                 async with trio.open_nursery() as nursery:
@@ -202,7 +202,10 @@ class Guest:
                         await self.attach()
 
     async def confirm_templates(self) -> None:
-        """Stop offering the guest the templates of its creation or copy at later boots. This raises no errors."""
+        """Record that the guest has applied the image templates for its creation or copy.
+
+        Later boots then no longer offer those templates. This raises no errors.
+        """
         with suppress(OSError, DriverError):
             await trio.Path(self._state.volume, share.PENDING_TRIGGER).unlink()
 

@@ -34,7 +34,10 @@ def connection_settings(credentials: Credentials, port: int) -> dict[str, object
 
 
 def write(share: Path, instance: Expanded, volume: Path, credentials: Credentials, port: int, uid: int) -> None:
-    """Create the directory `share`, which only `uid` can read. This call blocks, and raises DriverError or OSError."""
+    """Create the directory `share` with the agent's files, which the guest mounts as `config`.
+
+    Only the user `uid` can read the directory. This call blocks, and raises DriverError or OSError.
+    """
     share.mkdir(mode=0o700)
     files = {
         "agent.crt": credentials.agent.certificate.encode(),
