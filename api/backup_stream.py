@@ -23,14 +23,20 @@ def is_requested(request: ApiRequest) -> bool:
     if request.headers.get("accept", "").strip().lower() != BINARY:
         return False
     if request.http_version == "1.0":
-        raise Invalid("A backup cannot be streamed over HTTP/1.0, which would hide a failure. Use HTTP/1.1")
+        raise Invalid(
+            "A backup cannot be streamed over HTTP/1.0, because the client could not detect an incomplete download. "
+            "Use HTTP/1.1"
+        )
     return True
 
 
 def check_unnamed(name: str) -> None:
     """Raise Invalid if a request for a stream names the backup."""
     if name:
-        raise Invalid(f'A streamed backup is not stored, so it has no name. Remove "name", or "Accept: {BINARY}"')
+        raise Invalid(
+            'A streamed backup is not stored, so it has no name. Remove either the field "name" or the header '
+            f'"Accept: {BINARY}"'
+        )
 
 
 async def respond(request: ApiRequest, description: str, resources: dict[str, list[str]], pack: Pack) -> Response:

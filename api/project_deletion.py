@@ -79,7 +79,9 @@ async def emptied(request: ApiRequest, project: str) -> AsyncIterator[None]:
     intent = _Intent(project, project_id(view, project) or "", _contents(view, project))
     async with request.node.sagas.run(saga(request.node), intent) as progress:
         try:
-            with error_context(f'Project "{project}" was deleted only in part. Repeat the command after fixing this'):
+            with error_context(
+                f'Project "{project}" was deleted only in part. Repeat the command after fixing this error'
+            ):
                 for method, url, body in steps:
                     await _call(request, method, url, body)
             await request.view()  # Other members have committed some of the deletions.
@@ -104,7 +106,10 @@ async def _repeat(node: Node, progress: Progress[_Intent]) -> None:
     if project_id(view, intent.project) != intent.id:
         return
     if not _contents(view, intent.project) <= intent.contents:
-        raise Abandoned(f'Project "{intent.project}" was deleted only in part, and has got new objects since')
+        raise Abandoned(
+            f'Project "{intent.project}" was deleted only in part, and has got new objects since. To delete those '
+            "objects too, delete the project again"
+        )
     async with await trio.open_unix_socket(node.directory / "unix.socket") as stream:
         response = await connection.request(stream, "DELETE", f"/1.0/projects/{quote(intent.project, safe='')}?force=1")
     try:
@@ -144,10 +149,10 @@ async def _check_unprotected(view: View, project: str) -> None:
         if is_true(expand(view, id).config.get("security.protection.delete")):
             raise Invalid(f'Instance "{instance.name}" is protected. Unset security.protection.delete first')
     if any(trash.expiry_of_new_entry(view, project, member, datetime.now(UTC)) for member in members):
-        command = shell_command("lxc project set", project, f"{TRASH_RETENTION}=0d")
+        command = shell_command("lxd-node project set", project, f"{TRASH_RETENTION}=0d")
         raise Invalid(
-            "Its instances and volumes could not be restored, because its trash is deleted with it. "
-            f"To accept that, first run: {command}"
+            "Its instances and volumes could not be restored afterwards, because a project's trash is deleted with "
+            f"the project. To delete them permanently, first run: {command}"
         )
 
 

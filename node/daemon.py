@@ -228,9 +228,10 @@ class _Daemon:
                 with suppress(resync.Removed):
                     return await resync.Resync(self._directory, membership, sessions).run(error)
             raise NodeError(
-                f"The database in {self._directory}/raft is damaged: {error}. No other member has a copy: "
-                "move it aside, start lxd-node again, and restore a backup (lxd-node cluster restore). Data "
-                "on this host is kept and listed as unknown"
+                f"The database in {self._directory}/raft is damaged: {error}. No other member has a copy. Move that "
+                "directory aside, start lxd-node again, and restore a backup (lxd-node cluster restore). The "
+                'instances and volumes on this host are kept, and "lxd-node adopt" can recover those that the backup '
+                "lacks"
             ) from error
 
     def _build_services(self, node: Node, sessions: RaftSupervisor, listener: Listener) -> Services:

@@ -103,7 +103,7 @@ def not_found(noun: str, name: str) -> NotFound:
 
 def instance_busy(action: str) -> NodeError:
     """Return LXD's error for an instance on which another action, such as "create", is running."""
-    remedy = 'Wait for its result, or roll it back with "lxc operation delete"' if action == "image update" else ""
+    remedy = 'Wait for its result, or roll it back with "lxd-node operation delete"' if action == "image update" else ""
     return NodeError(with_remedy(f'Instance is busy running a "{action}" operation', remedy))
 
 
@@ -119,7 +119,9 @@ def was_renamed(noun: str, old: str, new: str) -> Superseded:
 
 def volume_failing_over(name: str) -> Superseded:
     """Return the error for work on a custom volume that is on its way to another member."""
-    return Superseded(f'Storage volume "{name}" is failing over. Try again afterwards')
+    return Superseded(
+        f'Storage volume "{name}" is failing over to another member. Try again when the failover has finished'
+    )
 
 
 @contextmanager

@@ -118,7 +118,7 @@ async def invite(request: ApiRequest) -> Response:
         if body.reset:
             tokens.revoke_with_logins(tx, entry.author)
             tx.event("identity-updated", url("auth", "identities", PASSWORD, entry.id))
-            warnings = [f'It works only after "{entry.name}" is unblocked'] if entry.record.blocked else []
+            warnings = [f'The invitation works only after "{entry.name}" is unblocked'] if entry.record.blocked else []
             if entry.author == request.caller.author:  # The invitation would lose its author with the password.
                 raise Invalid(
                     'You cannot reset your own account. Ask another administrator, or use "lxd-node auth reset"'
@@ -166,7 +166,10 @@ async def log_in(request: ApiRequest) -> Response:
     await request.view()
     if request.stale is not None and request.node.log.status().leader is None:
         # Otherwise the right password would count as a failure, and its error would differ from that of a wrong one.
-        raise Unavailable('A password works only while the cluster has quorum. Run "lxd-node ui" on this member')
+        raise Unavailable(
+            'A password works only while the cluster has quorum. To log in now, run "lxd-node ui" on this member, and '
+            "open the link that it prints"
+        )
     try:
         secret, _login = await request.services.password_logins.log_in(body.name, _attempt(request, body))
     except SecondFactorNeeded:

@@ -42,7 +42,10 @@ async def create_download(request: ApiRequest) -> Response:
     if not 0 < len(body.name) <= _MAX_NAME:
         raise Invalid(f"The name of the file must have 1 to {_MAX_NAME} characters")
     if "origin" in request.headers:  # Its use would not be limited as a cross-site request is.
-        raise Invalid("Only this server's own pages can create a download link. Request the URL itself")
+        raise Invalid(
+            "Only this server's own pages can create a download link. Other clients must request the file's URL "
+            "directly"
+        )
     authorization = request.headers.get("authorization", "")
     caller = request.caller
     link = request.node.trust.downloads.create(caller.author, caller.peer, authorization, body.url, body.name)
@@ -60,5 +63,5 @@ async def wait_for_download(request: ApiRequest) -> Response:
     """Wait until the response for one of the caller's download links has begun. If that is an error, return it."""
     link = await request.node.trust.downloads.wait(request.arguments["id"], request.caller.author)
     if not link.status:
-        raise Unavailable("The download has ended before it began. Try again")
+        raise Unavailable("The download was interrupted before the server sent any data. Try again")
     return empty() if link.status < 400 else TrioResponse(link.body, link.status, content_type=JSON)

@@ -14,7 +14,7 @@ from lxdnode.node.networks.forwards import canonical
 from lxdnode.node.records.external_addresses import services
 from lxdnode.node.store.tables import Tx
 
-blueprint = ApiBlueprint("external_addresses", __name__)
+blueprint = ApiBlueprint("fixed_addresses", __name__)
 _ALL = "/1.0/cluster/addresses"
 _EXTENSION = "network_load_balancer"
 

@@ -75,7 +75,9 @@ async def fail_over(request: ApiRequest) -> Response:
     elif body.accept_loss:
         planned = handover.plan_with_copy(node, id, reason, body.copy)
     else:
-        raise Invalid('An older copy lacks the latest writes. To start it, set "accept_loss" too')
+        raise Invalid(
+            'An older copy lacks the latest writes. To start the instance from that copy anyway, also set "accept_loss"'
+        )
     await handover.request(node, id, planned, request.caller.author)
     return start_operation(
         request, "Failing over instance", name, lambda _op: handover.wait_until_done(node, id, planned)

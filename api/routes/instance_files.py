@@ -162,7 +162,11 @@ def _read(root: Root, path: str, is_limited: bool) -> tuple[Status, list[str] | 
     # Reading a hole in a ramfs allocates memory permanently, and the daemon would be charged.
     if is_limited and file_system_type(descriptor) == RAMFS:
         os.close(descriptor)
-        raise PermissionError(errno.EPERM, "A ramfs can only be read within limits.memory. Use lxc exec or SFTP")
+        raise PermissionError(
+            errno.EPERM,
+            "A file on a ramfs cannot be downloaded through this API, because reading it could exceed limits.memory. "
+            "Use lxd-node exec or SFTP",
+        )
     if status.size > _CHUNK:
         return status, descriptor
     with open(descriptor, "rb") as file:
@@ -202,7 +206,7 @@ def _read_unsized(file: BinaryIO) -> bytes:
     except OSError as error:
         if error.errno != errno.ENOMEM:
             raise
-        message = "Kernel settings (sysctls) can only be read from inside the container. Use lxc exec"
+        message = "Kernel settings (sysctls) can only be read from inside the container. Use lxd-node exec"
         raise PermissionError(errno.EPERM, message) from None
 
 

@@ -470,11 +470,15 @@ async def rename_or_move_instance(request: ApiRequest) -> Response:
         body.Profiles if body.profiles is None else body.profiles,
     )
     if overrides and not (body.migration and (body.pool or body.project or request.query.get("target"))):
-        raise Invalid("Only a move to a member, pool or project can override settings. Update the instance instead")
+        raise Invalid(
+            "Only a move to a member, pool or project can override settings. To change the settings without such a "
+            "move, update the instance instead"
+        )
     is_local_move = body.migration and (overrides or body.pool or body.project not in ("", request.project))
     if body.with_group and (is_local_move or not (body.migration and request.query.get("target"))):
         raise Invalid(
-            '"with_group" needs "migration" and a target member, and allows no other pool, project or setting'
+            '"with_group" needs "migration" and a target member, and cannot be combined with a change of the pool, '
+            "project or settings"
         )
     if (
         not is_local_move

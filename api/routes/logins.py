@@ -111,7 +111,9 @@ async def create_login(request: ApiRequest) -> Response:
     if caller.expires_at:  # The provider could not end the new login.
         raise Forbidden("An OIDC user cannot create a login link: open /ui/, and log in with single sign-on")
     if caller.session or caller.is_daemon:  # The new login would outlive its requestor.
-        raise Forbidden('A browser login or a cluster member cannot create a login: run "lxd-node ui"')
+        raise Forbidden(
+            'A browser login or a cluster member cannot create a login link. Run "lxd-node ui" in a terminal instead'
+        )
     token, until = logins.new_secret(), _session_limit(request)
     try:
         login = await request.transact(lambda tx: logins.create(tx, caller, token, until))

@@ -50,7 +50,10 @@ async def create_forward(request: ApiRequest) -> Response:
     def create(tx: Tx) -> str:
         id, network = network_of(request, tx)
         if network.type == OVERLAY and request.target(tx):
-            raise Invalid('A forward on an overlay has no target: omit it, and use "lxd-node address move" afterwards')
+            raise Invalid(
+                'A forward on an overlay has no target member. Leave out --target, and use "lxd-node address move" '
+                "afterwards to choose the member"
+            )
         record = Forward(
             listen_address=body.listen_address,
             member=0 if network.type == OVERLAY else request.target(tx) or request.node.member,

@@ -165,13 +165,19 @@ async def restore_backup(request: ApiRequest) -> Response:
     project = get_project(view, body.project or catalog.project_of(view, found.series)).name
     _authorize_restore(request, found, project, body)
     if body.destination and not body.path:
-        raise Invalid("A destination needs the path of the file or directory to restore")
+        raise Invalid(
+            "A destination needs the path of the file or directory to restore. Give that path too, or leave out the "
+            "destination"
+        )
     if found.series.kind == "image" and (body.name or body.pool or body.volume or body.path or body.replace):
-        raise Invalid("An image is restored as it was. Only its project can be chosen")
+        raise Invalid("An image is restored as it was saved. Leave out all options except the project")
     if body.no_snapshot and not body.replace:
         raise Invalid("Only a restore with --replace takes a snapshot. Leave out --no-snapshot")
     if body.start and not body.stack:
-        raise Invalid('Only a whole stack is started by its restore. Leave out --start, and use "lxc start"')
+        raise Invalid(
+            "Only a whole stack is started by its restore. Leave out --start, and start the restored instance with "
+            '"lxd-node start"'
+        )
     options = _options(request, view, found, project, body)
     if body.stack:
         options = _for_stack(request, view, found, options, body)
@@ -281,9 +287,12 @@ async def _find(request: ApiRequest, view: View, needs: Mapping[str, Entitlement
 async def _find_restorable(request: ApiRequest, view: View) -> Found:
     found = await _find(request, view, _BACK_UP)
     if found.series.kind == "configuration":
-        raise Invalid('A backup of the configuration is restored on a new server, with "lxd-node backup recover"')
+        raise Invalid(
+            "A backup of the cluster's configuration cannot be restored with this command. Run \"lxd-node backup "
+            'recover" on a new server instead'
+        )
     if found.backup.is_missing:
-        raise Invalid(f"Backup {found.backup.id} has disappeared from the repository. Choose another one")
+        raise Invalid(f"Backup {found.backup.id} has disappeared from the repository. Choose another backup")
     return found
 
 
@@ -415,9 +424,12 @@ def _for_stack(
     """Return the options for the restore of the whole stack that a backup has, given those for its instance."""
     saved = found.backup.stack
     if not saved:
-        raise Invalid(f"Backup {found.backup.id} is not that of a stack. Leave out --stack")
+        raise Invalid(f"Backup {found.backup.id} is not the backup of a stack. Leave out --stack")
     if body.volume or body.path:
-        raise Invalid("A file or a volume is restored from one service of a stack. Name that instance or volume")
+        raise Invalid(
+            "A file or a volume is restored from one service of a stack. Name that instance or volume instead of the "
+            "stack"
+        )
     stack = body.name or saved
     origin = catalog.project_of(view, found.series)
     is_copy = stack != saved or (options.project != origin and bool(stacks.instance_ids(view, origin, saved)))
@@ -453,12 +465,17 @@ def _choose_member(request: ApiRequest, view: View, found: Found, options: Resto
     if is_in_place and options.name and (id := view.find(INSTANCES.kind, options.name, options.project)):
         owner = expand(view, id).record.member
         if target and not placement.is_in_target(view, owner, target):
-            raise Invalid(f'Instance "{options.name}" is not on {target}. Leave out --target, or use --name')
+            raise Invalid(
+                f'Instance "{options.name}" is not on {target}. Leave out --target, or use --name to restore a copy '
+                "there"
+            )
         return owner
     stack = options.stack or (found.backup.stack if options.name and options.keep_addresses else "")
     if stack and (home := stacks.member_of(view, options.project, stack)) is not None:
         if target and not placement.is_in_target(view, home, target):
-            raise Invalid(f'Stack "{stack}" is not on {target}. Leave out --target, or use --name')
+            raise Invalid(
+                f'Stack "{stack}" is not on {target}. Leave out --target, or use --name to restore a copy there'
+            )
         return home
     if request.caller.member is not None:
         return node.member  # The forwarding member has chosen.
@@ -476,7 +493,9 @@ def _choose_member(request: ApiRequest, view: View, found: Found, options: Resto
     holders = {_volume_holder(request, view, volume, options, original) for volume in volumes} - {None}
     if len(holders) > 1:
         names = " and ".join(sorted(name_of(view, member) for member in holders if member))
-        raise Invalid(f"The volumes of this backup are now on {names}. Move them to one member, or use --name")
+        raise Invalid(
+            f"The volumes of this backup are now on {names}. Move them to one member, or use --name to restore a copy"
+        )
     if holder := next(iter(holders), None):
         return holder
     is_reachable = original in node.members.reachable() | {node.member}

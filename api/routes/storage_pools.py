@@ -161,7 +161,7 @@ async def measure_usage(request: ApiRequest) -> Response:
     async def run(own: Operation) -> None:
         contents = await storage.contents.measure(driver)
         if not contents:
-            command = shell_command("lxc storage info", driver.pool)
+            command = shell_command("lxd-node storage info", driver.pool)
             raise Invalid(
                 f'Cannot measure storage pool "{driver.pool}": only btrfs and ZFS can tell what takes their space. '
                 f'For the total, run "{command}"'

@@ -167,14 +167,20 @@ async def _opened(request: ApiRequest, *, is_change: bool = False) -> AsyncItera
         pool, volume = volumes_db.locate_on_member(request.node.store.view(), id, member)
         volumes_db.check_mountable(volume)
         if is_true(volume.config.get(UNMAPPED)):
-            raise Invalid(f'Volume "{volume.name}" has {UNMAPPED}. Access its files through an instance')
+            raise Invalid(
+                f'Volume "{volume.name}" has {UNMAPPED}=true, so its files cannot be accessed directly. Access its '
+                "files through an instance"
+            )
         top = storage.driver(pool).path(to_driver_volume(volume))
         file = located(top, names, idmap.decode(volume.config.get(LAST_MAP, "")))
         try:
             yield id, await _in_thread(id, opened.enter_context, file)
         except OSError as error:
             if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
-                raise NotFound(f"Volume \"{volume.name}\" has no file '{path}', or only behind a symlink") from None
+                raise NotFound(
+                    f"Volume \"{volume.name}\" has no file '{path}', or the path leads through a symlink, which is "
+                    "not followed"
+                ) from None
             failure = PreconditionFailed if error.errno == errno.ESTALE else NodeError
             raise failure(f"File '{path}' in volume \"{volume.name}\": {error.strerror}") from None
         return

@@ -542,7 +542,9 @@ def _content(request: ApiRequest, body: VolumePut, merges: bool, old: Record) ->
 async def _restore(request: ApiRequest, view: View, snapshot: str) -> Record:
     """Restore a custom volume from a snapshot, and return its updated record."""
     if request.arguments["type"] != "custom":
-        raise Invalid('Only custom volumes can be restored through the storage API: use "lxc restore" for an instance')
+        raise Invalid(
+            'Only custom volumes can be restored through the storage API: use "lxd-node restore" for an instance'
+        )
     id, check_idle = locate(request, view)[1], request.services.instances.runner.check_volume_not_in_use
     await request.services.storage.volumes.snapshots.restore(id, snapshot, check_idle, request.caller.author)
     return volumes_db.locate(request.node.store.view(), id)[1]

@@ -399,7 +399,7 @@ class Root:
         number = status[status.index("mnt_id:") + 1]
         own = {mount.device for mount in mountinfo.table()}
         if not any(mount.number == number and mount.device in own for mount in mountinfo.table(self._process)):
-            message = "The file is on an overlayfs that the container mounted. Access it with lxc exec instead"
+            message = "The file is on an overlayfs that the container mounted. Access it with lxd-node exec instead"
             raise PermissionError(errno.EPERM, message, path)
 
     def _as_root(self, file_fd: int) -> AbstractContextManager[None]:

@@ -266,7 +266,9 @@ def _explain_tunnel_conflict(link_name: str) -> Iterator[None]:
         if error.code not in (errno.EADDRINUSE, errno.EEXIST):
             raise
         taken = f"Tunnel {link_name} has the same name, or the same port and ID, as another interface on this host"
-        raise InvalidSetting(f"{taken}. A fan cannot share port {_PORT} with a tunnel: set tunnel.NAME.port") from None
+        raise InvalidSetting(
+            f"{taken}. A fan network and a tunnel cannot both use port {_PORT}: set tunnel.NAME.port to another port"
+        ) from None
 
 
 def _tunnel_alias(name: str, options: Mapping[str, Any]) -> str:

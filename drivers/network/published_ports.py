@@ -82,7 +82,9 @@ def with_uplink_ports(new: Publication, others: Iterable[Publication]) -> Public
     free = (port for port in range(65535, 0, -1) if port not in unusable)
     ports = tuple(next(free, 0) if port in taken else port for port in new.ports)
     if 0 in ports:
-        raise DriverError(f"A member can publish at most 65535 {new.protocol} ports of one overlay. Publish fewer")
+        raise DriverError(
+            f"A member can publish at most 65535 {new.protocol} ports of one overlay. Publish fewer ports"
+        )
     return msgspec.structs.replace(new, uplink_ports=ports)
 
 

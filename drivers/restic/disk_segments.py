@@ -40,7 +40,10 @@ class ParentUnusable(DriverError):
     """The previous backup lacks segments that have not changed since. A backup of all of them will succeed."""
 
     def __init__(self) -> None:
-        super().__init__("The previous backup of the disk cannot be continued")
+        super().__init__(
+            "The previous backup of the disk cannot be continued with an incremental backup, because parts of it are "
+            "missing"
+        )
 
 
 def segment_size(size: int) -> int:

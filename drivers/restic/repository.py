@@ -52,7 +52,7 @@ _ANY_STATUS = range(-64, 256)
 _DAMAGED = "the repository is damaged"
 _REFUSED = "the server has refused the request. Check the credentials and their permissions"
 _UNREACHABLE = "the target is unreachable. Check its server and the network"
-_ABSENT = "the location has no repository. Check it, and that it is mounted"
+_ABSENT = "the location has no repository. Check the location, and that its file system is mounted"
 _FULL = "the target is full. Free up space there, or enlarge it"
 _PROBABLY_FULL = (
     "the target is probably full: its server responds, but cannot store data. Check its free space and quota"
@@ -390,7 +390,7 @@ class Repository:
                 return await self._run_once(*arguments, **options)
             logger.info("starting restic again, because a lock has vanished")
             await trio.sleep(_LOCK_PAUSE)
-        raise RepositoryError('a file in the repository\'s directory "locks" cannot be read. Delete it')
+        raise RepositoryError('a file in the repository\'s directory "locks" cannot be read. Delete that file')
 
     async def _run_once(
         self,
@@ -495,7 +495,10 @@ class Repository:
         cause = _cause(text)
         if "repository is already locked" in text:
             holder = re.search(r"already locked.*", text)
-            return Locked(f"the repository is {holder and holder[0]}. The lock ends 30 minutes after its holder")
+            return Locked(
+                f"the repository is {holder and holder[0]}. The lock expires 30 minutes after the program that took "
+                "it has ended"
+            )
         if cause == _DAMAGED or (not cause and re.search("repository contains errors|LoadIndex returned", text)):
             return Damaged(f'{_DAMAGED} (restic: {detail}). See "A damaged repository" in the manual')
         has_no_config = "Is there a repository at" in text and re.search("not exist|no such file", text)

@@ -68,8 +68,8 @@ async def find(tree: Path, budget: int) -> list[str]:
     names, left = await trio.to_thread.run_sync(_choose, tree, candidates, budget)
     if unlisted + left > _MAX_HOLES_TO_READ:
         raise DriverError(
-            f"Cannot back up {format_size(unlisted + left)} of holes in sparse files that are too many, or whose paths "
-            f"have more than {_MAX_PATH} bytes. Delete or move those files"
+            f"Cannot back up {format_size(unlisted + left)} of holes in sparse files: there are too many sparse "
+            f"files, or their paths have more than {_MAX_PATH} bytes. Delete or move those files"
         )
     return names
 

@@ -102,7 +102,7 @@ class Client:
         while (reply := (await self._batch(_READDIR, [_string(handle)]))[0]).check(_NAME):
             size += max(reply.size, 4096)
             if size > _MAX_LISTING_BYTES:
-                raise OSError(errno.EFBIG, "The directory has too many entries. Use lxc exec or SFTP")
+                raise OSError(errno.EFBIG, "The directory has too many entries. Use lxd-node exec or SFTP")
             for _ in range(reply.number()):
                 name = reply.string().decode(errors="replace")
                 if name not in ("", ".", "..") and "/" not in name:

@@ -85,7 +85,9 @@ async def serve(
     """
     library = importlib.util.find_spec("lxdnode.drivers.sftp._confine")
     if library is None or library.origin is None:
-        raise DriverError("Cannot serve SFTP: a library is not built. Install lxd-node with pip")
+        raise DriverError(
+            "Cannot serve SFTP: a library is not built in this installation of lxd-node. Install lxd-node with pip"
+        )
     if not await trio.Path(PROGRAM).exists():
         raise DriverError(f"Cannot serve SFTP: {PROGRAM} is missing. Install the package openssh-sftp-server")
     ours, theirs = socket.socketpair()

@@ -512,8 +512,8 @@ class Driver(ABC):
     def _no_room_to_restore(self, volume: Volume, needed: int, free: int, remedy: str) -> RestoreRefused:
         """Return the error for a restore whose copy needs more bytes than the pool has free."""
         return RestoreRefused(
-            f"Cannot replace the files of {volume}: they are kept until a copy of {format_size(needed)} is "
-            f'complete, and storage pool "{self.pool}" has {format_size(free)} free. {remedy}'
+            f"Cannot replace the files of {volume}: that needs room for a copy of {format_size(needed)}, and storage "
+            f'pool "{self.pool}" has {format_size(free)} free. {remedy}'
         )
 
     @abstractmethod

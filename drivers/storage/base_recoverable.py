@@ -119,6 +119,6 @@ async def require_owner_inactive(driver: str, is_owner: Callable[[Path, str], bo
 def unsupported(name: str) -> DriverError:
     """Return the error for a pool of LXD that has a volume which cannot be recovered."""
     return DriverError(
-        f"Cannot recover the pool: {name} is a virtual machine, block volume or bucket, which is not supported. "
-        "Move it out of the pool first"
+        f"Cannot recover the pool: {name} is a virtual machine, block volume or bucket, which cannot be recovered "
+        "from a pool of LXD. Move it out of the pool first"
     )

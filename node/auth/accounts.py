@@ -154,7 +154,10 @@ def with_second_factor(credentials: Credentials, totp_key: str, code: str) -> Cr
     """Return credentials with a new TOTP key. Raises Invalid unless `code` proves that the user's app has the key."""
     step = step_of(totp_key, code, time.time())
     if not step:
-        raise Invalid("The code is wrong. Enter the one that your app shows now, and check the clocks")
+        raise Invalid(
+            "The code is wrong. Enter the code that your authenticator app shows now, and check the clocks of your "
+            "device and the server"
+        )
     return msgspec.structs.replace(credentials, totp_key=totp_key, last_step=step)
 
 

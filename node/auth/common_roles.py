@@ -113,7 +113,7 @@ def grant(tx: Tx, holder: Holder, role: str, entity: Entity) -> list[str]:
         for project, cause, remedy in root_access.openings(tx, groups.permission_grants(tx, [permission]))
     ]
     if holder.entry is None and not value_of(tx, 0, GROUPS_CLAIM):
-        warnings.append(f"The provider's groups have no effect until {GROUPS_CLAIM} is set")
+        warnings.append(f"Roles of the identity provider's groups have no effect until {GROUPS_CLAIM} is set")
     if holder.entry and holder.entry.record.blocked:
         warnings.append(f'The role has no effect until "{holder.name}" is unblocked')
     return warnings
@@ -140,14 +140,19 @@ def revoke(tx: Tx, holder: Holder, role: str, entity: Entity) -> list[str]:
     else:
         left = groups.grants_of(tx, IdentityRecord(provider_groups=[holder.name]))
     if left and entitlements.has(left, entity.type, role, entity.project, permission.entity):
-        return [f'"{holder.name}" still has this access in another way. See "lxd-node auth list" and "auth explain"']
+        return [
+            f'"{holder.name}" still has this access in another way. To find out how, run "lxd-node auth list" or '
+            '"lxd-node auth explain"'
+        ]
     return []
 
 
 def _resolve(view: View, role: str, entity: Entity) -> GroupPermission:
     if (entity.type, role) not in ROLES:
         known = ", ".join(f"{name} ({kind})" for kind, name in ROLES)
-        raise Invalid(f'There is no role "{role}" of {entity}. Name the project or instance that fits one of: {known}')
+        raise Invalid(
+            f'There is no role "{role}" of {entity}. The roles, and what each can be granted on, are: {known}'
+        )
     return GroupPermission(entity_type=entity.type, entity=entity.find_id(view), entitlement=role)
 
 

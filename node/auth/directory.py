@@ -122,7 +122,7 @@ def update(tx: Tx, entry: KnownIdentity, groups: list[str], *, blocked: bool) ->
     if record == entry.record:
         return
     if entry.certificate and not entry.certificate.restricted and set(groups) - set(entry.record.groups):
-        command = shell_command("lxc config trust edit", entry.id[:12])
+        command = shell_command("lxd-node config trust edit", entry.id[:12])
         raise Invalid(
             f'Certificate "{entry.name}" has full access, so groups would have no effect. First set '
             f'"restricted: true" with "{command}"'

@@ -15,7 +15,10 @@ from lxdnode.node.errors import NotFound, OverBudget
 
 LIFETIME = 60.0
 """Seconds for which a link can be used."""
-EXPIRED = "This download link has expired, was used, or is from another member or client. Start the download again"
+EXPIRED = (
+    "This download link has expired, has already been used, or belongs to another cluster member or client. Start the "
+    "download again"
+)
 _MAX_PER_AUTHOR = 100
 
 

@@ -74,11 +74,17 @@ def verify(
     except ExpiredTokenError:
         raise Unauthorized from None
     except ClaimError as error:
-        remedy = f'the provider must name "{audiences[0]}", or oidc.audience must be set to what it names'
+        remedy = (
+            f'the provider must name "{audiences[0]}" as the audience, or oidc.audience must be set to the audience '
+            "that the provider sends"
+        )
         raise Unauthorized(
             f'The claim "{error.claim}" of the OIDC token is missing or wrong: '
             + (remedy if error.claim == "aud" else "check oidc.issuer and the clocks")
         ) from None
     if for_access and not is_access_token(decoded.header, claims):
-        raise Unauthorized('The OIDC token is no access token: have the provider give those a "scope" claim')
+        raise Unauthorized(
+            'The OIDC token is no access token. Configure the identity provider to add a "scope" claim to its access '
+            "tokens"
+        )
     return claims

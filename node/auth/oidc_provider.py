@@ -117,7 +117,9 @@ class Provider:
     async def verify(self, token: str, audiences: list[str], *, for_access: bool = False) -> dict[str, Any]:
         """Return the claims of a token for one of the audiences, or raise Unauthorized. See `oidc_jwt.verify`."""
         if token.count(".") != 2:
-            raise Unauthorized("The OIDC token is not a signed JWT: have the provider issue access tokens as JWTs")
+            raise Unauthorized(
+                "The OIDC token is not a signed JWT. Configure the identity provider to issue access tokens as JWTs"
+            )
         for discover in (self.discover, self.rediscover):  # The provider may have a new key.
             keys = (await discover()).keys
             verify = partial(oidc_jwt.verify, token, keys, self.settings.issuer, audiences, for_access=for_access)

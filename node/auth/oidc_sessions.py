@@ -88,7 +88,7 @@ async def finish(
     )
     claims = await provider.verify(tokens.id_token or "", [provider.settings.client_id])
     if claims.get("nonce") != _nonce(verifier):
-        raise Forbidden("This login was started on another page: log in again")
+        raise Forbidden("This login was started on another page of the browser: log in again from this page")
     user = await provider.user(claims, tokens.access_token)
     secret = logins.new_secret()
 

@@ -73,10 +73,10 @@ def openings(view: View, grants: Grants) -> Iterator[Opening]:
 
 def _opening_of(name: str, config: Mapping[str, str]) -> Opening | None:
     if not is_true(config.get("restricted")):
-        command = shell_command("lxc project set", name, "restricted=true")
+        command = shell_command("lxd-node project set", name, "restricted=true")
         return Opening(name, "is not restricted", f"Run: {command}")
     for key in _ESCAPES:
         if config.get(key) == "allow" and not (key == _DISK and config.get(f"{_DISK}.paths")):
-            command = shell_command("lxc project unset", name, key)
+            command = shell_command("lxd-node project unset", name, key)
             return Opening(name, f"has {key}=allow", f"Run: {command}")
     return None

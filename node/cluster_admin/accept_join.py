@@ -108,7 +108,10 @@ def check_authority(joiner: JoinPayload, authority: str | None) -> None:
     That server would accept clients that the other members reject.
     """
     if authority is not None and not joiner.has_authority:
-        raise Invalid(f"The cluster has a CA, and {joiner.name} has none: give it the same server.ca, and restart it")
+        raise Invalid(
+            f"The cluster has a CA, and {joiner.name} has none. Copy the cluster's server.ca to {joiner.name}, and "
+            "restart lxd-node there"
+        )
 
 
 def check_entities(joiner: JoinPayload) -> None:

@@ -87,7 +87,10 @@ def delete(tx: Tx, name: str) -> None:
     if members := ", ".join(member.name for member in members_of(tx, name)):
         raise Invalid(with_remedy("Only empty cluster groups can be removed", f'"{name}" contains {members}'))
     if users := ", ".join(project.name for _id, project in tx.all(PROJECTS) if name in _groups_of(project)):
-        raise Invalid(f'Cannot delete cluster group "{name}": it is in {restrictions.CLUSTER_GROUPS} of {users}')
+        raise Invalid(
+            f'Cannot delete cluster group "{name}": it is in {restrictions.CLUSTER_GROUPS} of {users}. Remove the '
+            "group from that project setting first"
+        )
     tx.delete(CLUSTER_GROUPS, name)
     _replace_in_instances(tx, name, "")
     tx.event("cluster-group-deleted", url(name))

@@ -173,7 +173,8 @@ class Join:
             await joining.wait_until_caught_up()
         if scope.cancelled_caught:
             raise Unavailable(
-                f"the cluster's log did not arrive within {CATCH_UP_TIMEOUT:g} s: can its leader reach {self._address}?"
+                f"the cluster's database did not arrive within {CATCH_UP_TIMEOUT:g} s. Check that the cluster's "
+                f"leader can reach this server at {self._address}"
             )
 
     async def _become_member(self, pair: KeyPair, undo: Rollback) -> None:
@@ -227,8 +228,7 @@ def _join_error_message(message: str) -> str:
     """
     if message == "not authorized":
         return (
-            "Failed to setup cluster trust: Failed to add client cert to cluster: not authorized. The trust "
-            "password does not match the cluster's. To set a new one, run lxc config set core.trust_password "
-            "on a member"
+            "Failed to setup cluster trust: Failed to add client cert to cluster: not authorized. The trust password "
+            "does not match the cluster's. To set a new one, run lxd-node config set core.trust_password on a member"
         )
     return f"failed to request to add node: {message}"

@@ -85,5 +85,5 @@ def _check_has_resources(view: View, member: Member) -> None:
     if missing := sorted(record.name for record in in_use if str(member.number) not in record.parts):
         raise Invalid(
             f'Cannot remove the role "{WITNESS}" from "{member.name}": it lacks the pools or networks '
-            f"{', '.join(missing)}. Remove the member, and join it again"
+            f"{', '.join(missing)}. Remove the member from the cluster, and let it join again as an ordinary member"
         )

@@ -49,7 +49,9 @@ async def set_addresses(node: Node, endpoints: Endpoints, given: Mapping[str, st
     async with node.locks.hold_named("configuration", "set addresses"):
         view = node.store.view()
         if not member_db.is_clustered(view):
-            raise Invalid("This server is not clustered. Change its address with: lxc config set core.https_address")
+            raise Invalid(
+                "This server is not clustered. Change its address with: lxd-node config set core.https_address"
+            )
         members = member_db.members(view)
         name = member_db.name_of(view, node.member)
         addresses = merge_addresses(
@@ -68,7 +70,8 @@ async def set_addresses(node: Node, endpoints: Endpoints, given: Mapping[str, st
     logger.info("members were given new addresses", addresses=addresses)
     endpoints.overrides_changed.set()
     notes = [
-        f'{name} cannot listen on {address}. Once the cluster has a quorum, change that address with "lxc config set"'
+        f'{name} cannot listen on {address}. Once the cluster has a quorum, change that address with "lxd-node config '
+        'set"'
         for address in unbound
     ]
     return NewAddresses(name, addresses, notes + await _unfit_external_addresses(node, addresses))
@@ -88,9 +91,14 @@ async def _unfit_external_addresses(node: Node, addresses: Mapping[str, str]) ->
             network = service.network
             subject = f'The fixed address {service.address} (network "{network.name}", project "{network.project}")'
             if service.address in owners:
-                notes.append(f"{subject} is now the address of {owners[service.address]}. Replace it")
+                notes.append(
+                    f"{subject} is now the address of {owners[service.address]}. Replace it with an unused address"
+                )
             elif links.segment_of(service.address) is None:
-                notes.append(f"{subject} is in no subnet of this host. Replace it, unless a router sends it here")
+                notes.append(
+                    f"{subject} is in no subnet of this host. Replace it with an address of the new subnet, unless a "
+                    "router forwards the old address to this host"
+                )
         return notes
 
     return await trio.to_thread.run_sync(describe)

@@ -176,14 +176,14 @@ def recover_metadata(
         logger.warning("ignoring the invalid description of an orphaned volume", volume=str(path), error=str(error))
     if volume.kind is Kind.CUSTOM_SNAPSHOT:
         raise DriverError(
-            "no previous database records which volume this snapshot belongs to: save any data you need, then "
-            "delete it with lxd-node forget"
+            "the volume that this snapshot belongs to is unknown, so the snapshot cannot be adopted. Save any data "
+            'that you need from the snapshot, and then delete it with "lxd-node forget"'
         )
     if volume.kind is Kind.CUSTOM:
         project, _, name = volume.name.partition("_")
         if not (project and name):
             raise DriverError(
-                "its name in the pool must have the form PROJECT_NAME: rename it there to "
+                "the volume's name in the pool must have the form PROJECT_NAME. Rename the volume in the pool to "
                 f"{volume_prefix(DEFAULT_PROJECT)}{volume.name}, then adopt this volume"
             )
         shifted = _detect_disk_idmap(path, host)

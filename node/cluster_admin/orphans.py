@@ -145,7 +145,7 @@ class Orphans:
 
             def write_first(tx: Tx) -> None:
                 if copies.claim(tx, project, name) != entry:
-                    raise NodeError(f'Diverged data "{name}" has changed. Try again')
+                    raise NodeError(f'Diverged data "{name}" has changed while it was being opened. Try again')
                 for taken in (new for new in new_names if tx.find(KIND, new, project)):
                     raise AlreadyExists(f'Cannot open diverged data: rename the existing instance "{taken}" first')
                 for part in entry.parts:
@@ -418,7 +418,10 @@ def _check_not_reserved(view: View, orphan: _Orphan) -> None:
     """
     name, is_custom = orphan.volume.name.partition("/")[0], orphan.volume.kind is Kind.CUSTOM
     if name_reservations.is_reserved(view, name) if is_custom else instance_name_reservations.is_reserved(view, name):
-        raise NodeError(f"{orphan.name} may belong to an unfinished rename or move, which its member will complete")
+        raise NodeError(
+            f"{orphan.name} may belong to an unfinished rename or move. Wait until the member that began the rename "
+            "or move has completed it"
+        )
 
 
 def _check_name(tx: Tx, orphan: _Orphan) -> None:
@@ -426,18 +429,18 @@ def _check_name(tx: Tx, orphan: _Orphan) -> None:
     project, name = split_qualified(orphan.volume.name)
     if tx.find(KIND, name, project) is not None:
         member = name_of(tx, instance_db.owner(tx, project, name))
-        rename = shell_command("lxc rename", name, "NEW")
+        rename = shell_command("lxd-node rename", name, "NEW")
         delete = shell_command("lxd-node forget", orphan.name)
         raise NodeError(
-            f"an instance {name} already exists on member {member}: rename it ({rename}) and "
-            f"adopt this volume, or delete this volume ({delete})"
+            f"an instance {name} already exists on member {member}. Either rename that instance ({rename}) and adopt "
+            f"this volume, or delete this volume ({delete})"
         )
 
 
 def _check_project_exists(view: View, project: str) -> None:
     if find_project(view, project) is None:
         command = shell_command("lxc project create", project)
-        raise NodeError(f'its project does not exist: run "{command}", then adopt this volume')
+        raise NodeError(f'the volume\'s project does not exist: run "{command}", then adopt this volume')
 
 
 def _as_separate_instance(view: View, saved: BackupInstance, name: str, expanded: Devices) -> BackupInstance:

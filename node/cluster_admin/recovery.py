@@ -181,7 +181,8 @@ class Recovery:
             # This member still votes and acknowledges entries in the old epoch until the new database replaces it.
             await self._sessions.discard(session)
             raise Invalid(
-                "The cluster made progress while this server's database was being read: nothing to recover here"
+                "The cluster made progress while this server's database was being read, so the cluster still works "
+                "and there is nothing to recover"
             )
         renewed = await self._adopt(session, contents, sorted(member.name for member, _ in survivors))
         self._resources.instances.schedule_maas_cleanup(view)
@@ -240,8 +241,8 @@ class Recovery:
         for member, other in positions:
             if (other.epoch, Position(other.term, other.index)) > (own.epoch, Position(own.term, own.index)):
                 raise PreconditionFailed(
-                    f"{member.name} ({member.address}) has a newer Raft log than this member (index "
-                    f"{other.index} of term {other.term}, against {own.index} of {own.term}): run lxd-node "
+                    f"{member.name} ({member.address}) has a newer Raft log than this member (index {other.index} of "
+                    f"term {other.term}, against {own.index} of {own.term}). To keep the latest changes, run lxd-node "
                     "cluster recover there"
                 )
 
@@ -250,7 +251,11 @@ class Recovery:
         try:
             await signing.ensure_key(self._node.store)  # The restored cluster must recognize later exports.
         except NodeError as error:  # A backup is needed most when the cluster cannot write.
-            logger.warning("the database backup has no key for the signatures of later exports", reason=str(error))
+            logger.warning(
+                "the database backup lacks the key for signing exports, so a cluster restored from it will not trust "
+                "later exports",
+                reason=str(error),
+            )
         return self._node.log.back_up()
 
     async def plan_restore(self, data: bytes) -> RestorePlan:

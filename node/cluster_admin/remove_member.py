@@ -186,7 +186,10 @@ class MemberRemovals:
                 with trio.move_on_after(_TRASH_TIMEOUT) as waiting:
                     await anext(changes)
                 if waiting.cancelled_caught:
-                    raise Unavailable(f'{departing.name} has not emptied its trash yet: run "lxd-node doctor" there')
+                    raise Unavailable(
+                        f"Cannot remove member {departing.name}, because it has not emptied its trash yet. Run "
+                        '"lxd-node doctor" on that member to see why'
+                    )
 
     async def _demote_and_delete(self, departing: Member, force: bool, requestor: str) -> None:
         """Demote a member from voter, then mark it as removed and delete its records."""
@@ -279,7 +282,7 @@ class MemberRemovals:
         try:
             return await self._node.peers.connect(departing.number)
         except Unavailable as error:
-            raise Unavailable(f"{error}. Remove it with force if it is permanently unavailable") from error
+            raise Unavailable(f"{error}. If the member is permanently unavailable, remove it with --force") from error
 
     async def _request_reset(self, departing: Member, stream: trio.abc.Stream) -> None:
         """Ask a removed member to reset itself.

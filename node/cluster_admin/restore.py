@@ -103,7 +103,7 @@ class RestoredDatabase:
         """
         if not self.is_same_cluster and self._present.raw_records(INSTANCES.name, ""):
             raise Invalid(
-                "The backup is of another cluster, and this server has instances: restore it on an empty server"
+                "The backup is of another cluster, and this server has instances. Restore the backup on an empty server"
             )
         await trio.to_thread.run_sync(self._adapt_records)
         await self.pools.adapt(self.tx)

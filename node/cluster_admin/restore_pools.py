@@ -89,7 +89,7 @@ class RestoredPools:
         if unavailable:
             raise Invalid(
                 f"Cannot restore the backup: this server lacks the storage of these pools: {', '.join(unavailable)}. "
-                'Create pools with these names ("lxc storage create", with any driver), then restore again'
+                'Create pools with these names ("lxd-node storage create", with any driver), then restore again'
             )
 
     async def create_missing(self, tx: Tx, undo: Rollback) -> None:
@@ -104,7 +104,7 @@ class RestoredPools:
             except (DriverError, OSError) as error:
                 raise NodeError(
                     f'Cannot restore the backup: failed to create the {pool.driver} pool "{pool.name}": {error}. '
-                    'Create a pool with that name ("lxc storage create", with any driver), then restore again'
+                    'Create a pool with that name ("lxd-node storage create", with any driver), then restore again'
                 ) from error
             created = self._with_part(pool, NOUN.keys.member_keys(config))
             undo.add(f"remove the storage pool {pool.name}", _remove_if_empty, self._driver(created))

@@ -38,7 +38,10 @@ others.
 """
 DAMAGED_DIRECTORY = "raft.damaged"
 """Name of the directory in which the damaged database is kept for inspection."""
-_DISPUTED = "the members contradict each other: disconnect any server that was removed, and restart this one"
+_DISPUTED = (
+    "the members contradict each other about who is in the cluster. Disconnect any server that was removed from the "
+    "cluster, and restart lxd-node on this server"
+)
 
 
 class SavedMembership(msgspec.Struct, frozen=True):

@@ -47,7 +47,8 @@ def check_access(context: Context) -> Iterator[Finding]:
         yield Finding(
             FindingType.PROVIDER_GROUPS_IGNORED,
             "low",
-            f'The provider\'s group "{min(mapped)}" is mapped, but {GROUPS_CLAIM} is not set',
-            f"Name the claim that lists a user's groups, as in: lxc config set {GROUPS_CLAIM} groups",
+            f'The identity provider\'s group "{min(mapped)}" is mapped to a group here, but the mapping has no '
+            f"effect because {GROUPS_CLAIM} is not set",
+            f"Name the claim that lists a user's groups, as in: lxd-node config set {GROUPS_CLAIM} groups",
             cluster_wide=True,
         )

@@ -22,9 +22,13 @@ def check_acme(context: Context) -> Iterator[Finding]:
     message = f"Cannot obtain a certificate for {settings.domain}: {account.error}"
     is_urgent = False
     if current := context.view.get(ACME_CERTIFICATES, CURRENT):
-        message += f". The current one is valid until {_minute(current.expires_at)}"
+        message += f". The current certificate is valid until {_minute(current.expires_at)}"
         is_urgent = time.time() > (current.renew_at + current.expires_at) / 2
-    fix = "Check the acme.provider keys" if settings.provider else f"The CA must reach port 80 of {settings.domain}"
+    fix = (
+        "Check the acme.provider keys"
+        if settings.provider
+        else f"Check that the certificate authority can reach port 80 of {settings.domain}"
+    )
     yield Finding(
         FindingType.ACME_RENEWAL_FAILED,
         "high" if is_urgent else "moderate",

@@ -34,7 +34,7 @@ _FINDINGS: dict[Problem, tuple[str, Severity, str]] = {
 """The type, severity and remedy of each problem."""
 
 
-async def check_external_addresses(context: Context) -> list[Finding]:
+async def check_fixed_addresses(context: Context) -> list[Finding]:
     """Check that each fixed address is on a member, leads to instances and, with failover, could move elsewhere."""
     if is_paused(context.view):
         raise Skip("the addresses are paused until the disaster recovery is confirmed")

@@ -68,7 +68,7 @@ CHECKS: dict[str, Check] = {
     "instances": instance_checks.check_instances,
     "disk-writes": vm_checks.check_disk_writes,
     "backups": backup_checks.check_backups,
-    "external-addresses": address_checks.check_external_addresses,
+    "fixed-addresses": address_checks.check_fixed_addresses,
     "disk-space": resource_checks.check_disk_space,
     "storage-pools": resource_checks.check_pools,
     "orphaned-volumes": resource_checks.check_orphans,
@@ -91,7 +91,7 @@ CHECKS: dict[str, Check] = {
     "virtual-machines": _in_thread(vm_checks.check_virtual_machines),
 }
 """All checks by name. Each has a section in doc/troubleshooting.md."""
-FROM_MEMORY = frozenset({"members", "failover", "instances", "external-addresses"})
+FROM_MEMORY = frozenset({"members", "failover", "instances", "fixed-addresses"})
 """The checks that report what is down. They never wait, so they are always run instead of using an earlier result."""
 _FOR_CONTAINERS = frozenset({"lxcfs", "subordinate-ids", "programs", "kernel-features", "kernel-limits"})
 
@@ -162,13 +162,16 @@ def check_without_daemon(directory: Path, error: str) -> Report:
             contents = recovery.read(directory / "raft")
             state, member = contents.state, contents.identity.member
         except Invalid as failure:
-            remedy = "Install the older lxd-node that wrote it"
+            remedy = "Install the older lxd-node that wrote the database"
             findings.append(Finding(FindingType.DATABASE_UNREADABLE, "high", str(failure), remedy, check="daemon"))
         except (CorruptionError, OSError) as failure:
             remedy = (
-                "Install the newer lxd-node that wrote it"
+                "Install the newer lxd-node that wrote the database"
                 if isinstance(failure, NewerFormat)
-                else "Start lxd-node: a cluster member fetches a new copy. Otherwise use: lxd-node cluster restore"
+                else (
+                    "If this server is a cluster member, start lxd-node, which fetches a new copy of the database. "
+                    "Otherwise restore a backup with: lxd-node cluster restore"
+                )
             )
             message = f"The database in {directory}/raft cannot be read: {failure}"
             findings.append(Finding(FindingType.DATABASE_UNREADABLE, "high", message, remedy, check="daemon"))

@@ -54,7 +54,10 @@ async def check_members(context: Context) -> list[Finding]:
         protected = [instance for instance in failover_status.requested(view) if failover_policy.should_run(instance)]
         is_fenced = bool(protected and failover_policy.threshold(view))
         if is_fenced:
-            message += f". After {HEALING_THRESHOLD}, that stops the protected instances: {_names(protected)}"
+            message += (
+                f". After the time set in {HEALING_THRESHOLD}, the loss of the quorum stops the protected instances: "
+                f"{_names(protected)}"
+            )
         findings.append(
             Finding(FindingType.NO_QUORUM, "high", message, NO_QUORUM_REMEDY, is_outage=is_fenced, cause=missing[0])
         )
@@ -184,9 +187,9 @@ async def check_clocks(context: Context) -> list[Finding]:
 def check_certificates(context: Context) -> Iterator[Finding]:
     """Check that no certificate has expired or soon will. This blocks."""
     for file, remedy, cluster_wide in (
-        ("server.crt", "Replace it with: lxd-node certificate CERTIFICATE KEY", False),
-        ("cluster.crt", "Replace it with: lxd-node cluster certificate CERTIFICATE KEY", True),
-        ("server.ca", "Install the CA's new certificate there, and restart lxd-node", False),
+        ("server.crt", "Replace the certificate with: lxd-node certificate CERTIFICATE KEY", False),
+        ("cluster.crt", "Replace the certificate with: lxd-node cluster certificate CERTIFICATE KEY", True),
+        ("server.ca", "Copy the CA's new certificate to server.ca, and restart lxd-node", False),
     ):
         path = context.directory / file
         try:
@@ -210,7 +213,7 @@ def check_certificates(context: Context) -> Iterator[Finding]:
             )
     for fingerprint, trusted in (row for table in TABLES.values() for row in context.view.all(table)):
         if (state := keypair.validity(trusted.certificate)) != keypair.VALID:
-            remove = shell_command("lxc config trust remove", fingerprint[:12])
+            remove = shell_command("lxd-node config trust remove", fingerprint[:12])
             yield Finding(
                 FindingType.CERTIFICATE_EXPIRY,
                 "low",

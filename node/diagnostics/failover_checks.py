@@ -96,13 +96,16 @@ def _lack_of_space(
     member = member_db.get_by_name(context.view, pool.location).number
     remedy = f'Free space in pool "{pool.name}" on {pool.location}, or enlarge that pool'
     if (space := members.pool_space(member).get(pool.name)) and pool.location != current.location:
-        remedy += f". It has {format_size(space.free)} free, and replicas leave {format_size(space.reserve)} unused"
+        remedy += (
+            f". The pool has {format_size(space.free)} free, and replicas always leave {format_size(space.reserve)} "
+            "unused"
+        )
     if pool.location == current.location:
         target = _member_with_room(context, instance, current.standby)
         move = shell_command("lxd-node move", instance.name, target=target, project=explicit_project(instance.project))
         remedy += f', or move the instance with "{move}"' if target else ""
     else:
-        remedy += ". The instance gets another standby by itself as soon as any member has room"
+        remedy += ". The instance gets another standby automatically as soon as any member has room"
     contents = pool_contents.describe(members, member, pool.name)
     return Finding(
         FindingType.PROTECTED_INSTANCE_LACKS_SPACE,
@@ -115,7 +118,7 @@ def _lack_of_space(
 
 
 def _too_large(instance: Expanded, current: status.FailoverStatus) -> Finding:
-    command = shell_command("lxc project set", instance.project, f"{REPLICA_SIZE_RATIO}=RATIO")
+    command = shell_command("lxd-node project set", instance.project, f"{REPLICA_SIZE_RATIO}=RATIO")
     return Finding(
         FindingType.CANNOT_FAIL_OVER,
         "high",
@@ -143,7 +146,7 @@ def _member_with_room(context: Context, instance: Expanded, standby: str) -> str
 def _left_full_pool(instance: Expanded) -> Finding:
     pool = instance.status.volatile[LEFT_FULL_POOL]
     command = shell_command(
-        "lxc config unset", instance.name, LEFT_FULL_POOL, project=explicit_project(instance.project)
+        "lxd-node config unset", instance.name, LEFT_FULL_POOL, project=explicit_project(instance.project)
     )
     return Finding(
         FindingType.LEFT_FULL_POOL,
@@ -232,9 +235,9 @@ def unrecorded_diverged_data(orphans: Iterable[Located]) -> list[Finding]:
         Finding(
             FindingType.DIVERGED_DATA,
             "moderate",
-            f"This member has volumes named *{suffix}, which may hold the only copy of the last writes before a "
-            "failover at that time (UTC)",
-            "Make them a stopped instance with: "
+            f"This member has volumes named *{suffix}. A failover left them at the time in their names (UTC), and "
+            "they may hold the only copy of the last writes before that failover",
+            "To read their files, turn the volumes into a stopped instance with: "
             + shell_command("lxd-node adopt", *names, flags="" if names else "--dry-run"),
             suffix,
         )

@@ -45,9 +45,12 @@ _REMEDIES = {
     ),
     FindingType.INSTANCE_UPDATE_FAILED: 'Correct the error in the message, and then run "{update}"',
     FindingType.DNS_ALIAS_INACTIVE: (
-        'Remove the alias from dns.aliases with "{edit}". Or free the name, and restart the instance'
+        'Remove the alias from dns.aliases with "{edit}". Or stop using the name elsewhere, and restart the instance'
     ),
-    FindingType.COPY_WITHOUT_ALIAS: ('Run "{override}". If the copy replaces its original, run "{unset}" instead'),
+    FindingType.COPY_WITHOUT_ALIAS: (
+        'To confirm that the copy needs no alias, run "{override}". If the copy replaces its original, run "{unset}" '
+        "instead"
+    ),
 }
 """The fields stand for the commands of `_commands`."""
 _TABLES = (FAILURES.name, HEALTH.name, UPDATES.name, INSTANCE_ALIASES.name)
@@ -87,14 +90,14 @@ def _commands(name: str, project: str) -> dict[str, str]:
     """Return the commands that the remedies suggest for an instance."""
     command = partial(shell_command, project=explicit_project(project))
     return {
-        "console": command("lxc console", name, flags="--show-log"),
-        "start": command("lxc start", name),
-        "stop": command("lxc stop", name),
+        "console": command("lxd-node console", name, flags="--show-log"),
+        "start": command("lxd-node start", name),
+        "stop": command("lxd-node stop", name),
         "health": command("lxd-node health", name),
         "update": command("lxd-node update", name),
-        "edit": command("lxc config edit", name),
-        "override": command("lxc config device override", name, "NIC", "dns.aliases="),
-        "unset": command("lxc config unset", name, "volatile.inactive_aliases"),
+        "edit": command("lxd-node config edit", name),
+        "override": command("lxd-node config device override", name, "NIC", "dns.aliases="),
+        "unset": command("lxd-node config unset", name, "volatile.inactive_aliases"),
     }
 
 

@@ -15,7 +15,7 @@ async def check_notifications(context: Context) -> list[Finding]:
             FindingType.NOTIFICATIONS_NOT_DELIVERED,
             "moderate",
             f'Cannot send to notification channel "{channel.name}": {error}',
-            "Fix the receiver or the channel's keys, and run: "
+            "Fix the receiving server or the channel's configuration, and run: "
             + shell_command("lxd-node notification test", channel.name),
             channel.name,
             channels.url(channel.name),

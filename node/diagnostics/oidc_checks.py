@@ -22,6 +22,9 @@ async def check_single_sign_on(context: Context) -> list[Finding]:
         if provider := context.require_daemon().node.trust.oidc.provider:
             await provider.rediscover()
     except Unavailable as error:
-        remedy = "Check the provider, oidc.issuer, core.proxy_https, and that this member trusts the provider's CA"
+        remedy = (
+            "Check that the identity provider is running, that oidc.issuer and core.proxy_https are correct, and that "
+            "this member trusts the provider's CA"
+        )
         return [Finding(FindingType.IDENTITY_PROVIDER_UNAVAILABLE, "moderate", str(error), remedy)]
     return []

@@ -75,7 +75,7 @@ def _on_host(network: Network, overlay: Overlay, rules: firewall.Ruleset) -> Ite
     url = _url(network)
     yield from blockers(network.name, url, spec.uplink.host_name, spec.config, host_rules.openings(spec), rules)
     if overlay.has_logging and _LOG_SYSCTL.exists() and _LOG_SYSCTL.read_text().strip() == "0":
-        message = f'The kernel discards what the ACLs of overlay "{network.name}" log'
+        message = f'The kernel discards the log entries of the ACLs of overlay "{network.name}"'
         remedy = "Run: sysctl -w net.netfilter.nf_log_all_netns=1. Guests can then write to the kernel log too"
         yield Finding(FindingType.ACL_LOGGING_DISABLED, "low", message, remedy, url, url)
 
@@ -91,8 +91,8 @@ async def _test_tunnel(context: Context, member: int, network: Network, overlay:
             return None  # The member has only just started its overlay.
         message = f'Packets of {mtu} bytes, the MTU of overlay "{network.name}", do not reach member {name}'
         remedy = (
-            f"Let the path between the members carry {mtu + mesh.overhead} bytes, or lower the MTU of their interfaces "
-            "or the network's bridge.mtu"
+            f"Raise the MTU of the network between the members to {mtu + mesh.overhead} bytes, or lower the MTU of "
+            "their interfaces or the overlay's bridge.mtu"
         )
         return Finding(FindingType.OVERLAY_MTU_TOO_LARGE, "high", message, remedy, name, _url(network))
     remedy = f"Allow UDP port {mesh.port} between the members in both directions, and run lxd-node doctor on {name}"

@@ -35,9 +35,10 @@ def check_limits(context: Context) -> Iterator[Finding]:
             yield Finding(
                 FindingType.LOWERED_LIMIT_NOT_IN_EFFECT,
                 "low",
-                f'Instance "{instance.name}" still counts with its previous, higher value towards '
-                f'{" and ".join(held.amounts)} of project "{instance.project}"',
-                "Stop the instance, delete files from its root disk if that is too small, or raise the value again",
+                f'A limit of instance "{instance.name}" was lowered, but the instance still counts with its previous, '
+                f'higher value towards {" and ".join(held.amounts)} of project "{instance.project}"',
+                "Stop the instance, or raise its limit again. If the root disk was made smaller than its data, delete "
+                "files from it",
                 instance.qualified_name,
                 instance_url(instance.project, instance.name),
             )
@@ -65,7 +66,7 @@ def _unenforced_sizes(context: Context, pool_id: str, pool: str) -> Iterator[Fin
             "moderate" if key else "low",
             f'Storage pool "{pool}" cannot enforce the size of {count} of the volumes of project "{name}"'
             + (f", which can therefore exceed {key}" if key else ""),
-            "Move them to a pool that enforces sizes" + ("" if key else ", or unset their size"),
+            "Move the volumes to a pool that enforces sizes" + ("" if key else ", or unset their size"),
             f"{pool}: {name}",
             f"/1.0/storage-pools/{pool}",
         )
@@ -87,7 +88,7 @@ def check_budgets(context: Context) -> Iterator[Finding]:
         for budget, usage in meters.items():
             limit = record_budget.limit_of(context.view, name, budget)
             if limit is not None and (used := usage(context.view, name)) > limit * WARN_THRESHOLD:
-                command = shell_command("lxc project set", name, f"{budget.key}=SIZE")
+                command = shell_command("lxd-node project set", name, f"{budget.key}=SIZE")
                 yield Finding(
                     FindingType.PROJECT_NEAR_BUDGET,
                     "moderate",
@@ -107,7 +108,7 @@ def check_placement_groups(context: Context) -> Iterator[Finding]:
                 FindingType.PLACEMENT_GROUP_NOT_FOLLOWED,
                 "moderate",
                 problem,
-                'Restore the evacuated members, or move the instances with "lxc move --target"',
+                'Restore the evacuated members, or move the instances with "lxd-node move --target"',
                 f"{group.project}: {group.name}",
                 url("placement-groups", group.name, project=group.project),
                 cluster_wide=True,

@@ -34,7 +34,7 @@ _FORWARDING = {4: "net.ipv4.ip_forward", 6: "net.ipv6.conf.all.forwarding"}
 async def check_disk_space(context: Context) -> list[Finding]:
     """Check the free space and inodes of the file system that holds the database."""
     path = next(path for path in (context.directory, *context.directory.absolute().parents) if path.exists())
-    remedy = "Delete unused images, backups or other files from it, or enlarge it"
+    remedy = "Delete unused images, backups or other files from that file system, or enlarge it"
     findings = [
         Finding(
             FindingType.DISK_SPACE_LOW,
@@ -126,7 +126,10 @@ def _orphans_of(pool: str, names: list[str]) -> Finding:
     remedy = f"Recover it with: {adopt}, or delete it with: {forget}"
     if len(names) > 1:
         message = f"{len(names)} volumes and snapshots, such as {first}, use space but are not in the database"
-        remedy = 'On that member, "lxd-node adopt --dry-run" lists them. Recover each with adopt, or else use forget'
+        remedy = (
+            'On that member, "lxd-node adopt --dry-run" lists the volumes. Recover each with "lxd-node adopt", or '
+            'delete it with "lxd-node forget"'
+        )
     return Finding(FindingType.ORPHANED_VOLUME, "low", message, remedy, pool, f"/1.0/storage-pools/{pool}")
 
 
@@ -135,7 +138,7 @@ async def check_orphaned_images(context: Context) -> list[Finding]:
     daemon = context.require_daemon()
     if not daemon.node.ready.is_set():
         raise Skip("the daemon is starting")
-    remedy = "Add the image again with lxc image import, or delete the file"
+    remedy = "Add the image again with lxd-node image import, or delete the file"
     return [
         Finding(
             FindingType.ORPHANED_IMAGE, "low", f"Image file {path} uses space but is not in the database", remedy, path
@@ -155,7 +158,9 @@ async def check_trash(context: Context) -> list[Finding]:
             continue
         if await _pool_space(driver, ""):
             message = f'Storage pool "{pool.name}" is nearly full, and holds {len(in_pool)} of the entries of the trash'
-            remedy = "See them with: lxd-node trash list --all-projects, and free space with: lxd-node trash delete"
+            remedy = (
+                "List the entries with: lxd-node trash list --all-projects, and free space with: lxd-node trash delete"
+            )
             url = f"/1.0/storage-pools/{pool.name}"
             findings.append(Finding(FindingType.TRASH_TAKES_SPACE, "moderate", message, remedy, pool.name, url))
         existing = {*await driver.list_local_volumes(), *await driver.volumes()}
@@ -168,7 +173,7 @@ async def check_trash(context: Context) -> list[Finding]:
                     f'The deleted {entry.type} "{entry.name}" cannot be restored: {driver.location(volume)} is gone'
                 )
                 command = shell_command("lxd-node trash delete", id, project=project)
-                remedy = f"Put the volume back, or run: {command}"
+                remedy = f"Put the volume back, or remove the entry from the trash with: {command}"
                 findings.append(
                     Finding(FindingType.TRASH_ENTRY_WITHOUT_DATA, "low", message, remedy, id, trash.url(project, id))
                 )

@@ -32,7 +32,13 @@ def check_virtual_machines(context: Context) -> Iterator[Finding]:
     hypervisor = host.hypervisor()
     if reason := lacks_hypervisor(context.view, context.member, hypervisor):
         message = f"Virtual machines cannot start: this member {reason}"
-        yield Finding(FindingType.VMS_UNAVAILABLE, "high", message, "Fix that, or move them to another member", "qemu")
+        yield Finding(
+            FindingType.VMS_UNAVAILABLE,
+            "high",
+            message,
+            "Fix that problem, or move the virtual machines to another member",
+            "qemu",
+        )
     elif hypervisor != "kvm":
         message = "This member has no usable /dev/kvm, so its virtual machines run many times slower"
         remedy = "Enable virtualization in the host's firmware, and let the group of /dev/kvm read and write it"
@@ -83,12 +89,12 @@ def describe_failed_write(instance: Instance, disk: Mapping[str, str], failure: 
     else:
         cause = f"a write to {volume} has failed: {failure.error or 'the cause is not known yet'}"
         remedy = f"Check {storage}, its disks and the kernel's log"
-    restart = shell_command("lxc restart --force", instance.name, project=explicit_project(instance.project))
+    restart = shell_command("lxd-node restart --force", instance.name, project=explicit_project(instance.project))
     return Finding(
         FindingType.VM_CANNOT_WRITE,
         "high",
         f'Instance "{instance.qualified_name}" is paused by its disk "{failure.device}": {cause}',
-        f'{remedy}. It then resumes by itself. If it does not, run "{restart}"',
+        f'{remedy}. The virtual machine then resumes by itself. If it does not, run "{restart}"',
         instance.qualified_name,
         url("instances", instance.name, project=instance.project),
         is_outage=True,

@@ -154,9 +154,9 @@ def check_backup(view: View, project: str, index: Index, saved: Iterable[BackupI
         violations[_ZFS_STREAMS] = None
     if violations:
         raise NodeError(
-            f"The backup of {index.name} has settings that grant privileges on this host: {', '.join(violations)}. "
-            "It is not an unmodified export of this cluster. If you trust its author, import it again after "
-            '"lxc config set backups.trusted true", or with ?trusted=true in the request'
+            f"The backup of {index.name} has settings that grant privileges on this host: {', '.join(violations)}. It "
+            'is not an unmodified export of this cluster. If you trust its author, run "lxd-node config set '
+            'backups.trusted true" and import the backup again, or add ?trusted=true to the request'
         )
 
 

@@ -78,8 +78,8 @@ class Tarball:
         """
         if self.index.optimized and self.limit and self.limit.has_disk_limit:
             raise Forbidden(
-                "A project with a disk limit can import an optimized backup only if this cluster exported it. "
-                "Export it again without --optimized-storage"
+                "A project with a disk limit can import an optimized backup only if this cluster exported it. Export "
+                "the instance or volume again without --optimized-storage"
             )
 
     async def decompress(self) -> Path:
@@ -186,7 +186,7 @@ async def restore(
         view, index = node.store.view(), tarball.index
         if disk := tarball.disk:
             if disk.format == disks.ISO:
-                raise Invalid('Cannot create an instance from an ISO image. Use "lxc storage volume import"')
+                raise Invalid('Cannot create an instance from an ISO image. Use "lxd-node storage volume import"')
             uploaded = DiskSource(image=disk, disk_size=disk.size)
             await instances.create(str(uuid.uuid4()), _spec_for_disk(view, options), uploaded, operation, requestor)
             return []
@@ -234,7 +234,7 @@ async def restore(
 def _spec_for_disk(view: View, options: ImportOptions) -> instance_db.InstanceSpec:
     """Return the specification of a virtual machine with the default profile, for an uploaded disk image."""
     if not options.name:
-        raise Invalid('A disk image has no instance name. Give one: "lxc import FILE NAME"')
+        raise Invalid('A disk image has no instance name. Name the new instance: "lxd-node import FILE NAME"')
     profiles = list(instance_db.DEFAULT_PROFILES)
     spec = instance_db.InstanceSpec(options.name, project=options.project, type=VIRTUAL_MACHINE, profiles=profiles)
     return _with_overrides(view, spec, options)
@@ -263,8 +263,9 @@ async def check_volume_streams(view: View, tarball: Tarball, plain: Path, *, is_
         tarball.check_unsigned()
         if tarball.index.optimized and needs_trust(tarball.index.backend) and not is_trusted:
             raise Forbidden(
-                "The backup has ZFS send streams, which the kernel trusts, and is not an unmodified export of this "
-                'cluster. If you trust its author, import it again after "lxc config set backups.trusted true"'
+                "The backup has ZFS send streams, and is not an unmodified export of this cluster. A forged stream "
+                "could attack the host's kernel. If you trust the backup's author, run \"lxd-node config set "
+                'backups.trusted true" and import the backup again'
             )
     except Forbidden:
         key = signing.get_key(view)

@@ -135,10 +135,11 @@ def _edits(key: Key, old_value: bytes | None, new_value: bytes | None) -> list[E
     for edit in edits:
         if kind.table is INSTANCES and edit.path[0] == "config" and edit.path[-1].startswith("image."):
             raise Invalid(
-                f"{edit.path[-1]} describes the instance's files, which would stay. Restore a snapshot instead"
+                f"{edit.path[-1]} describes the instance's files, and reverting the key would not change the files. "
+                "Restore a snapshot instead"
             )
         if edit.path[-1] == "size" and _can_only_grow(kind, new, edit):
-            raise Invalid(f"the disk of the {kind.noun} cannot shrink again")
+            raise Invalid(f"the disk of the {kind.noun} was enlarged, and cannot shrink again")
     return [
         edit
         for edit in edits
@@ -208,7 +209,7 @@ def _current(view: View, key: Key) -> Fields:
 
 def _existing_name(view: View, table: str, id: str, noun: str) -> str:
     if (name := name_of(view, table, id)) is None:
-        raise NotFound(f"a {noun} that it refers to no longer exists")
+        raise NotFound(f"the previous configuration refers to a {noun} that no longer exists")
     return name
 
 

@@ -128,7 +128,7 @@ class History:
         """
         entry = await self._store.log.history.read(lambda disk: find_transaction(disk, id))
         if entry is None or entry[0].at < self._oldest():
-            raise NotFound('it is not in the history. See "lxd-node history"')
+            raise NotFound('it is not in the history. "lxd-node history" lists the changes and their IDs')
         return entry
 
     async def chunks(self, after: int, until: int) -> bytes:

@@ -43,13 +43,14 @@ class DestinationFilter:
             is_special = address.is_loopback or address.is_link_local or address.is_multicast or address.is_unspecified
             if is_special or address in internal:
                 raise Forbidden(
-                    f"Cannot connect to {host} for a restricted client: it is a loopback, link-local or cluster member "
-                    "address. To copy within the cluster, use --mode relay"
+                    f"Cannot connect to {host} for a restricted client: it is a loopback, link-local or cluster "
+                    "member address, which only administrators may use. To copy within the cluster, use --mode relay"
                 )
             if any(address in subnet for subnet in self.subnets):
                 raise Forbidden(
                     f"Cannot connect to {host} for a restricted client: the address leads to this cluster's "
-                    "instances. Use a server outside the cluster, or upload the data"
+                    "instances, which only administrators may use as a source or target. Use a server outside the "
+                    "cluster, or upload the data"
                 )
         return list(map(str, addresses))
 

@@ -107,7 +107,9 @@ class OperationWebsockets:
         """
         self._uses[name] += 1
         if self._uses[name] > self._max_uses:
-            raise NodeError(f"This secret was used {self._max_uses} times already")
+            raise NodeError(
+                f"The secret of this websocket was used {self._max_uses} times already. Start a new operation"
+            )
 
     async def attach(self, secret: str, socket: Socket) -> None:
         """Attach a client's websocket to the operation, and wait until the operation releases it.

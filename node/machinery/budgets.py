@@ -39,7 +39,7 @@ class Budget:
 CONNECTIONS = Budget("connections", 128 << 20, 64 << 10, "close some")
 REQUESTS = Budget("unfinished requests", 64 << 20, 64 << 10, "wait for their responses, and read them")
 OPERATIONS = Budget(
-    "operations and tokens", 16 << 20, 8 << 10, 'wait for them, or cancel some with "lxc operation delete"'
+    "operations and tokens", 16 << 20, 8 << 10, 'wait for them, or cancel some with "lxd-node operation delete"'
 )
 RESULTS = Budget("results of finished operations", 8 << 20, 2 << 10)
 EVENTS = Budget("queued events", 32 << 20, 64)

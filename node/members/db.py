@@ -47,7 +47,7 @@ def is_clustered(view: View) -> bool:
 def check_clustered(view: View) -> None:
     """Raise Invalid unless clustering is enabled."""
     if not is_clustered(view):
-        raise Invalid(with_remedy("This server is not clustered", 'Run "lxc cluster enable" first'))
+        raise Invalid(with_remedy("This server is not clustered", 'Run "lxd-node cluster enable" first'))
 
 
 def cluster_keypair(view: View) -> KeyPair | None:
@@ -77,7 +77,10 @@ def check_not_member_key(view: View, pair: KeyPair) -> None:
         for _id, member in view.all(MEMBERS):
             is_its = pair.fingerprint == member.next_fingerprint or have_same_key(pair.certificate, member.certificate)
             if is_its and member.phase != "removed":
-                raise Invalid(f"This key belongs to member {member.name}: the cluster needs a different key")
+                raise Invalid(
+                    f"This private key belongs to member {member.name}. Create the cluster's certificate with a "
+                    "different key"
+                )
 
 
 def check_own_key(view: View, number: int, certificate: str) -> None:
@@ -88,10 +91,16 @@ def check_own_key(view: View, number: int, certificate: str) -> None:
     """
     cluster = view.get(CLUSTERS, CLUSTER)
     if cluster is not None and have_same_key(certificate, cluster.certificate):
-        raise Invalid("This key is the cluster's, which all members share: each member needs its own key")
+        raise Invalid(
+            "This private key is the cluster's, which all members share. Create the member's certificate with a key "
+            "of its own"
+        )
     for _id, other in view.all(MEMBERS):
         if other.number != number and other.phase != "removed" and have_same_key(certificate, other.certificate):
-            raise Invalid(f"This key is another member's ({other.name}): each member needs its own key")
+            raise Invalid(
+                f"This private key is another member's ({other.name}). Create this member's certificate with a key of "
+                "its own"
+            )
 
 
 def members(view: View) -> list[Member]:
@@ -291,7 +300,7 @@ def accept(tx: Tx, joiner: Member) -> Member:
         Invalid: Clustering is not enabled, the server is too old, or its name, address or key is invalid or in use.
     """
     if not is_clustered(tx):
-        raise Invalid('clustering not enabled: run "lxc cluster enable" first')
+        raise Invalid('clustering not enabled: run "lxd-node cluster enable" first')
     check_name(joiner.name)
     if not joiner.address:
         raise Invalid("node address must not be empty")
@@ -318,7 +327,10 @@ def _check_distinct(other: Member, joiner: Member) -> None:
     if other.address == joiner.address:
         raise Invalid(f"cluster already has node with address {joiner.address}")
     if other.fingerprint == joiner.fingerprint:
-        raise Invalid(f"cluster already has this server as member {other.name}: remove it there first")
+        raise Invalid(
+            f"cluster already has this server as member {other.name}: remove that member from the cluster before the "
+            "server joins again"
+        )
 
 
 def unfinished_joins(view: View, fingerprint: str) -> list[int]:

@@ -76,7 +76,8 @@ def _new_binding(view: View, network: str, listen_address: str, id: str) -> Bind
     if not _address(view, id, network, listen_address):
         raise Invalid(
             f'Cannot forward {listen_address} to "{instance.name}": the instance has no '
-            f'IPv{ip_address(listen_address).version} address on the network "{overlay.name}". Attach it first'
+            f'IPv{ip_address(listen_address).version} address on the network "{overlay.name}". Attach the instance to '
+            "that network first"
         )
     return Binding(instance=id, project=instance.project, uuid=_uuid(view, id))
 

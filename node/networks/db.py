@@ -101,7 +101,7 @@ def _numbered(tx: Tx, overlay: Network) -> Network:
     others = [other for _id, other in tx.peek.all(NETWORKS)]
     free = set(range(1, layout.MAX_NUMBER + 1)).difference(other.number for other in others)
     if not free:
-        raise Invalid(f"A cluster can have at most {layout.MAX_NUMBER} overlays: delete one first")
+        raise Invalid(f"A cluster can have at most {layout.MAX_NUMBER} overlays. Delete an unused overlay first")
     vni = 0
     while vni < _FIRST_VNI or any(other.vni == vni for other in others):
         vni = 2 * secrets.randbits(23)

@@ -135,8 +135,8 @@ def _check_keeps_api_reachable(view: View, record: Forward) -> None:
         host, _, port = member.address.rpartition(":")
         if host.strip("[]") == record.listen_address and forwards.captures(record.for_driver, int(port)):
             raise Invalid(
-                f"The forward would divert {member.address}, the address of member {member.name}: "
-                "forward only other ports"
+                f"The forward would divert {member.address}, the address of member {member.name}, which would become "
+                "unreachable. Forward only other ports"
             )
 
 

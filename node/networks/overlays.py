@@ -122,7 +122,10 @@ class Overlays:
         async with self._lock:
             for port in ports:
                 if (tracked := self._tracked.get(port.network)) is None:
-                    raise DriverError(f'The network of NIC "{port.device}" is not running here. Run: lxd-node doctor')
+                    raise DriverError(
+                        f'The network of NIC "{port.device}" is not running on this member. To see why, run: lxd-node '
+                        "doctor"
+                    )
                 if (key := port_key(instance, port.device)) not in tracked.used:
                     tracked.used.add(key)
                     tracked.changed.add(key)

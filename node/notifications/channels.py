@@ -199,6 +199,8 @@ def _check_complete(type: str, config: Mapping[str, str]) -> None:
     if is_plain and "smtp.password" in config:
         raise Invalid("The password would be sent unencrypted. Set smtp.security to starttls or tls")
     if is_plain and "certificate" in config:
-        raise Invalid("A connection without TLS has no certificate. Unset that key, or use TLS")
+        raise Invalid(
+            'A connection without TLS has no certificate to check. Unset the channel\'s key "certificate", or use TLS'
+        )
     if webhook.username is not None and "webhook.authorization" in config:
         raise Invalid("Give either a user in webhook.url or webhook.authorization, not both")

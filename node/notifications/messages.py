@@ -83,7 +83,7 @@ def describe(item: Item) -> str:
 
 def describe_omitted(count: int) -> str:
     """Return the paragraph that says how many problems a notification's text has left out."""
-    return f"And {count} more. Run: lxc warning list"
+    return f"And {count} more. Run: lxd-node warning list"
 
 
 def _urgency(problem: Problem) -> tuple[bool, int, float]:

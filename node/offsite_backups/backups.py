@@ -272,7 +272,8 @@ class Backups:
         """Save the manifest, which makes the backup count."""
         if len(tag := manifest.entry_tag(entry)) > 100_000:
             raise Invalid(
-                f"Cannot back up {subject.label}: it has too many volumes, or shares them too widely. Detach some"
+                f"Cannot back up {subject.label}: it has too many volumes, or shares its volumes with too many "
+                "instances. Detach some of the volumes"
             )
         with tempfile.TemporaryFile() as file:  # Unlike a pipe, it stays complete if the daemon dies.
             file.write(msgspec.json.encode(saved))

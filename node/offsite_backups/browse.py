@@ -65,7 +65,10 @@ async def write_file(backup: SavedBackup, options: RestoreOptions, descriptor: i
                 return
             own, _nodes, _total = await backup.repository.list_directory(tags(backup.id, FILES_PART), path, 0)
             if own is None:
-                raise NotFound(f"Backup {backup.id} has no {options.path}. Symbolic links are not followed")
+                raise NotFound(
+                    f"Backup {backup.id} has no {options.path}. Check the path, which must not lead through a "
+                    "symbolic link"
+                )
             if own.type != "file":
                 raise Invalid(f"{options.path} is not a regular file, so it cannot be downloaded. Restore it instead")
             await backup.repository.stream(tags(backup.id, FILES_PART), path, pipe.send_all)

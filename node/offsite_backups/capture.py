@@ -157,7 +157,10 @@ class Capturer:
                     if part.tree in logs:
                         await _copy_live_disk(subject, part, captured, logs[part.tree])
             return captured
-        raise Superseded(f"The backup of {subject.label} was interrupted by a move, restore, rename or deletion")
+        raise Superseded(
+            f"The backup of {subject.label} was interrupted by a move, restore, rename or deletion. Run the backup "
+            "again"
+        )
 
     async def _fetch_shared_volumes(self, subject: Subject) -> None:
         """Take over the volumes of a stack that another member holds in a shared pool, as a start would.
@@ -194,7 +197,9 @@ class Capturer:
             await self._storage.volumes.snapshots.prepare_locked(volumes, Action.SCHEDULED)
             captured = Captured(self._describe(subject))
             if [part.id for part in self._parts(captured.manifest)] != [part.id for part in parts]:
-                raise Superseded(f"The backup of {subject.label} was interrupted by a change of its disks")
+                raise Superseded(
+                    f"The backup of {subject.label} was interrupted by a change of its disks. Run the backup again"
+                )
             live_disks = {part.tree: self._live_disk(part) for part in parts}
             logs = {}
             for part in parts:
@@ -240,7 +245,10 @@ class Capturer:
         if subject.kind == "volume":
             return Manifest(volumes=self._saved_volumes(view, [subject.id]))
         if any(view.get(INSTANCES, id) is None for id in subject.group):
-            raise Superseded(f"The backup of {subject.label} was interrupted by a deletion in its group. Repeat it")
+            raise Superseded(
+                f"The backup of {subject.label} was interrupted by a deletion of an instance that is backed up with "
+                "it. Run the backup again"
+            )
         instances = [expand(view, included.id) for included in subject.together]
         for instance in instances:
             check_created(instance.record)
@@ -320,10 +328,12 @@ def _check_whole_stacks(view: View, instances: Sequence[Expanded]) -> None:
             if id in ids or other.phase in ("pending", "deleting"):
                 continue
             if other.member == first.member or other.phase == "moving":
-                raise Superseded(f'The backup of stack "{stack}" was interrupted by a change of the stack. Repeat it')
+                raise Superseded(
+                    f'The backup of stack "{stack}" was interrupted by a change of the stack. Run the backup again'
+                )
             raise NodeError(
-                f'Cannot back up stack "{stack}" from one moment: "{first.name}" and "{other.name}" are on different '
-                'members. Bring them together with "lxd-node move"'
+                f'Cannot back up stack "{stack}" consistently: "{first.name}" and "{other.name}" are on different '
+                'members. Move the stack\'s instances to one member with "lxd-node move"'
             )
 
 
@@ -378,8 +388,8 @@ async def _finish(stack: AsyncExitStack, part: _Part, copy: _Copy | None) -> Pat
         await fsutil.copy_changes(part.source, Destination(copy.path), is_repeated=True, hollow=copy.hollow)
         return copy.path
     raise NodeError(
-        f"Copying the files that changed in the {part.volume} takes more than {_MAX_SECOND_PASS // 60} minutes. "
-        "Move it to a pool that can clone volumes, such as btrfs or ZFS"
+        f"Copying the files that changed in the {part.volume} takes more than {_MAX_SECOND_PASS // 60} minutes, so "
+        "the backup was stopped. Move the volume to a pool that can clone volumes, such as btrfs or ZFS"
     )
 
 
@@ -418,4 +428,6 @@ async def _copy_live_disk(subject: Subject, part: _Part, captured: Captured, log
         extents = [disk_segments.extent(disk.size, offset) for offset in sorted(disk.changed)]
     await block_volume_files.copy_extents(part.source, copy, disk.size, extents)
     if not await fsutil.apply_undo_log(log, copy):
-        raise CaptureLost(f"The backup of {subject.label} was interrupted by a stop or a change of disks. Repeat it")
+        raise CaptureLost(
+            f"The backup of {subject.label} was interrupted by a stop or a change of disks. Run the backup again"
+        )

@@ -195,8 +195,9 @@ def check_room(view: View, series: Series) -> None:
     is_full = series.key not in existing and len(existing) >= MAX_SERIES_IF_RESTRICTED
     if is_full and project and project.has("restricted"):
         raise Forbidden(
-            f'Project "{series.project}" has backups of {MAX_SERIES_IF_RESTRICTED} objects, including deleted ones. '
-            "Ask an administrator to delete some"
+            f'Project "{series.project}" has backups of {MAX_SERIES_IF_RESTRICTED} objects, including deleted ones, '
+            "which is the limit for a restricted project. Ask an administrator to delete the backups that you no "
+            "longer need"
         )
 
 

@@ -60,7 +60,7 @@ _MAX_LATENESS = 12 * 3600.0
 _WITH_DATA = ("created", "moving")
 """The phases in which an instance is backed up."""
 _NO_TARGET = 'There is no backup target. Run "lxd-node backup target add"'
-_NO_SCHEDULE = f'There is no schedule. Run "lxc config set {SCHEDULE} @daily"'
+_NO_SCHEDULE = f'There is no schedule. Run "lxd-node config set {SCHEDULE} @daily"'
 _CLOCK_SKEW = 60.0
 """Seconds by which a recorded time may be ahead. A later one is from a wrong clock, and must not delay any work."""
 
@@ -170,11 +170,11 @@ class Coverage:
         if self.message != _NO_SCHEDULE:
             return self.message
         if subject.project and not restrictions.allows(view, subject.project, restrictions.BACKUPS):
-            command = shell_command("lxc project set", subject.project, f"{restrictions.BACKUPS}=allow")
+            command = shell_command("lxd-node project set", subject.project, f"{restrictions.BACKUPS}=allow")
             return f'This project may not schedule backups. Ask an administrator to run "{command}"'
         protect = shell_command("lxd-node protect", subject.stack or subject.name, project=project)
         schedule = shell_command(
-            "lxc storage volume set", subject.pool, subject.name, f"{SCHEDULE}=@daily", project=project
+            "lxd-node storage volume set", subject.pool, subject.name, f"{SCHEDULE}=@daily", project=project
         )
         advice = {
             "instance": f'Run "{protect}", or set {SCHEDULE}=@daily on '
@@ -475,12 +475,12 @@ def _state(view: View, subject: Subject, series: Series, last: Backup | None, is
     if is_late:
         return "Overdue", "The scheduled backup has not run. Check that the object's member is online"
     if last is None:
-        return "Pending", "No backup has finished since it was created or restored"
+        return "Pending", "No backup has finished since the instance or volume was created or restored"
     if shortfall := _shortfall(subject, last):
         return "Pending", f'{shortfall}. Run "lxd-node backup run"'
     if subject.is_overruled:
         return "OK", (
-            f"It is backed up despite {SCHEDULE}=@never, because stack {subject.stack} is backed up as a whole. "
-            "To leave data out, set that key on its volumes"
+            f"The instance is backed up despite {SCHEDULE}=@never, because stack {subject.stack} is backed up as a "
+            "whole. To leave data out, set that key on the instance's volumes"
         )
     return "OK", ""

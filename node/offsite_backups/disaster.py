@@ -51,7 +51,7 @@ class DisasterRecovery:
         elif target:
             _check_empty(view)
         if target is None:
-            raise Invalid("No disaster recovery is in progress. Name the location of the backups to begin one")
+            raise Invalid("No disaster recovery is in progress. To begin a recovery, give the location of the backups")
         repository = self._jobs.repository(pending.target if pending else "new", target)
         with naming(target):
             await repository.probe()
@@ -112,13 +112,15 @@ def _check_empty(view: View) -> None:
     volumes = (volume for id, _pool in view.all(POOLS) for _id, volume in volumes_db.all_volumes(view, id))
     if view.raw_records(INSTANCES.name, "") or any(volume.kind == "custom" for volume in volumes):
         raise Invalid(
-            "A disaster recovery replaces the database, and this server has instances or volumes. Use a newly "
-            'installed server, or "lxd-node backup target add" and "lxd-node backup restore" for single objects'
+            "A disaster recovery replaces the database, and this server has instances or volumes. Run the recovery on "
+            'a newly installed server. To restore single instances or volumes here, use "lxd-node backup target add" '
+            'and "lxd-node backup restore"'
         )
     if len(member_db.members(view)) > 1:
         raise Invalid(
-            "A disaster recovery begins on a single server. Run it there with --configuration-only, let the other "
-            "servers join, and run it again"
+            'A disaster recovery begins on a single server, but this cluster has several members. Run "lxd-node '
+            'backup recover --configuration-only" on a new server, let the other servers join it, and then run the '
+            "recovery again"
         )
 
 
@@ -128,8 +130,8 @@ def _configuration(entries: Sequence[ListedBackup], id: str) -> ListedBackup:
         if entry.series.kind == "configuration" and id in ("", entry.backup.id):
             return entry
     raise NotFound(
-        'The repository has no such backup of a cluster\'s configuration. Add it with "lxd-node backup target add" '
-        "to restore single objects"
+        "The repository has no such backup of a cluster's configuration, so the cluster cannot be recovered from it. "
+        'To restore single instances or volumes, add the repository with "lxd-node backup target add"'
     )
 
 
@@ -142,8 +144,8 @@ def _map_members(
     for name, new in chosen.items():
         if name not in old or new not in present:
             raise Invalid(
-                f"Cannot map {name} to {new}: the old members are {', '.join(old)}, "
-                f"and the new ones {', '.join(present)}"
+                f"Cannot map {name} to {new}: the old members are {', '.join(old)}, and the members of the new "
+                f"cluster are {', '.join(present)}"
             )
     spread = {name: name if name in present else present[index % len(present)] for index, name in enumerate(old)}
     return spread | dict(chosen)

@@ -32,7 +32,7 @@ from lxdnode.node.store.tables import Tx, View
 T = TypeVar("T")
 PROGRESS = "backup_progress"
 """The key of an operation's metadata that has its progress."""
-POSTPONED = "Waiting for other long backups, to begin again"
+POSTPONED = "Waiting for other long backups. This backup will then start again"
 """The progress of a job that has given way to shorter jobs."""
 CACHE = "backup-cache"
 """Subdirectory of the state directory with restic's cache, by target ID."""
@@ -57,8 +57,9 @@ def check_not_paused(view: View) -> None:
     """Raise Invalid if a disaster recovery is unconfirmed, so that the repositories still belong to the old cluster."""
     if is_paused(view):
         raise Invalid(
-            "This cluster was recovered from backups, and changes no repository while the old cluster may still use "
-            'it. If that is gone, run "lxd-node backup recover --old-cluster-is-gone"'
+            "This cluster was recovered from backups, and does not write to its backup targets while the old cluster "
+            'may still use them. Once the old cluster is shut down for good, run "lxd-node backup recover '
+            '--old-cluster-is-gone"'
         )
 
 

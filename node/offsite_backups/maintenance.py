@@ -109,7 +109,7 @@ class Maintenance:
         async def ask(member: int) -> None:
             try:
                 if (await node.peers.request(member, "POST", PROBE_URL, msgspec.to_builtins(target))).metadata() != own:
-                    errors[member] = "it finds another repository there"
+                    errors[member] = "that member finds another repository at the target's location"
             except NodeError as error:
                 errors[member] = str(error)
 
@@ -150,7 +150,10 @@ class Maintenance:
         """Raise Invalid if nothing may be deleted from a target."""
         check_not_paused(self._node.store.view())
         if targets.is_append_only(target):
-            raise Invalid(f'Backup target "{target.name}" is append-only. Delete old backups on its server')
+            raise Invalid(
+                f'Backup target "{target.name}" is append-only, so lxd-node cannot delete from it. Delete old backups '
+                "on the target's server"
+            )
 
     async def prune(self, id: str, operation: Operation, deleted: Collection[str] = ()) -> None:
         """Delete the data of a target's expired and incomplete backups, and of those with the IDs in `deleted`."""

@@ -269,7 +269,9 @@ class Restores:
             await held.enter_async_context(self._node.locks.hold_together(instances, volumes, Action.RESTORE))
         now = self.plan(backup, options)
         if (_overwritten(now), now.changes("", False)) != (_overwritten(plan), plan.changes("", False)):
-            raise NodeError("The instance or its volumes have changed while the restore was waiting. Repeat it")
+            raise NodeError(
+                "The instance or its volumes have changed while the restore was waiting. Run the restore again"
+            )
         await self._check(plan, options)
 
     async def _check(self, plan: Plan, options: RestoreOptions) -> None:
@@ -288,7 +290,10 @@ class Restores:
             present = volumes_db.locate(node.store.view(), volume.id)[1]
             volumes_db.check_not_reserved(present)
             if present.content_type != volume.record.content_type:
-                raise Invalid(f'Cannot replace volume "{present.name}" with one of another content type. Use --name')
+                raise Invalid(
+                    f'Cannot replace volume "{present.name}": the volume in the backup has another content type. Use '
+                    "--name to restore under a new name"
+                )
         if any(_overwritten(plan)) and not options.no_snapshot:
             with _keeping_snapshots():
                 owners = {volume.record.project for volume in plan.with_fate("overwrite")}
@@ -448,7 +453,7 @@ class Restores:
                 if size and await driver.exceeds(files, size):
                     raise Invalid(
                         f'The saved files do not fit into volume "{volume.name}", whose size is now '
-                        f"{format_size(size)}. Increase it first"
+                        f"{format_size(size)}. Increase the volume's size first"
                     )
                 await _check_room(intent, driver, files, present, size)
 
@@ -664,8 +669,8 @@ def _keeping_snapshots() -> Iterator[None]:
         raise
     except (NodeError, DriverError) as error:
         raise Invalid(
-            f"Cannot keep a snapshot of what the restore overwrites: {error_message(error).rstrip('.')}. "
-            "To restore without one, use --no-snapshot"
+            f"Cannot keep a snapshot of what the restore overwrites: {error_message(error).rstrip('.')}. To restore "
+            "without that snapshot, use --no-snapshot"
         ) from error
 
 
@@ -678,7 +683,7 @@ async def _check_room(intent: _Intent, driver: Driver, files: HostVolume, volume
 
 def _unfinished_error(intent: _Intent, cause: str) -> str:
     back = f', or return to the snapshots "{intent.snapshot}"' if intent.snapshot else ""
-    return f"The restore has not finished, and the instance cannot start: {cause}. Repeat it{back}"
+    return f"The restore has not finished, and the instance cannot start: {cause}. Run the restore again{back}"
 
 
 def _disk_size(saved: SavedInstance) -> int:

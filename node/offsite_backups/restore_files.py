@@ -116,7 +116,10 @@ def _disk_at(devices: Devices, path: str) -> tuple[str, str]:
         return "", path.lstrip("/")
     name = max(above, key=lambda name: len(points[name]))
     if not attaches_volume(devices[name]):
-        raise Invalid(f'{path} is on disk "{name}", a directory of the host, which backups leave out')
+        raise Invalid(
+            f'{path} is not in the backup: it is on disk "{name}", which is a directory of the host, and backups '
+            "leave out such disks"
+        )
     return name, path.removeprefix(points[name]).lstrip("/")
 
 
@@ -170,7 +173,7 @@ class FileRestores:
                 async with _opened(place) as top, self._node.locks.hold_briefly(f"restored files:{place.id}"):
                     await self._write(files, source.path, kind, top, place.path)
                 return
-            raise NodeError("The restore was interrupted by a move, restore, rename or deletion. Repeat it")
+            raise NodeError("The restore was interrupted by a move, restore, rename or deletion. Run the restore again")
 
     async def _write(self, files: Path, name: str, kind: str, top: Path, path: str) -> None:
         if await trio.Path(top).is_dir():
@@ -180,16 +183,22 @@ class FileRestores:
         elif kind == "f" and not path and await trio.Path(top).is_file():
             await fsutil.overwrite(files, name, top)  # A running guest has mounted this inode.
         else:
-            raise Invalid("The destination's disk is a single file, which only a regular file can replace")
+            raise Invalid(
+                "The destination is a disk device that mounts a single file, so only a regular file can be restored "
+                "to it"
+            )
 
     async def _check_destination(self, top: Path, path: str, kind: str) -> None:
         if await _kind_of(top, posixpath.dirname(path) + "/") != "d":
             raise NotFound(
-                "The destination's parent directory does not exist, or is behind an absolute symbolic link. "
-                "Create it, restore that directory, or give the real path"
+                "The destination's parent directory does not exist, or is behind an absolute symbolic link. Create "
+                "the directory, restore the whole directory, or give a path without symbolic links"
             )
         if (present := await _kind_of(top, path)) and (present == "d") != (kind == "d"):
-            raise Invalid("A directory and a file cannot replace each other. Remove the destination, or name another")
+            raise Invalid(
+                "A directory and a file cannot replace each other. Remove what is at the destination, or choose "
+                "another destination with --file-to"
+            )
 
     def _locate(self, backup: SavedBackup, options: RestoreOptions, path: str) -> _Place:
         view = self._node.store.view()
@@ -252,11 +261,11 @@ class FileRestores:
         if place.volume.kind is Kind.CUSTOM:
             async with self._storage.volumes.snapshots.locked(place.id, Action.SCHEDULED) as (_driver, volume):
                 if to_driver_volume(volume) != place.volume:
-                    raise NodeError("The volume was renamed during the restore. Repeat it")
+                    raise NodeError("The volume was renamed during the restore. Run the restore again")
                 return volume.config.get(LAST_MAP, "")
         async with locked(self._node, place.id, Action.SCHEDULED):
             if root_volume(intents.readable(self._node, place.id)) != place.volume:
-                raise NodeError("The instance was renamed during the restore. Repeat it")
+                raise NodeError("The instance was renamed during the restore. Run the restore again")
             return expand(self._node.store.view(), place.id).local.get(DISK_IDMAP, "")
 
 
@@ -264,19 +273,25 @@ def _destination(view: View, saved: SavedInstance, options: RestoreOptions) -> E
     """Return the instance to write into. Only the client may choose another one than the saved instance."""
     name = options.name
     if view.find(INSTANCES.kind, name, options.project) is None:
-        raise NotFound(f'Instance "{name}" not found. Restore all of it first, or choose another with --name')
+        raise NotFound(
+            f'Instance "{name}" not found. Restore the whole instance first, or choose another instance for the files '
+            "with --name"
+        )
     instance = expand(view, instance_db.find(view, options.project, name))
     if not (options.is_named or is_same_instance(instance, saved)):
         raise Invalid(
-            f'Instance "{name}" is not the one in the backup, but has its name. '
-            f"To write into it anyway, add --name {quote_word(name)}"
+            f'Instance "{name}" is not the one in the backup, but a different instance with the same name. To write '
+            f"into it anyway, add --name {quote_word(name)}"
         )
     return instance
 
 
 def _check_has_files(kind: str) -> None:
     if kind == VIRTUAL_MACHINE:
-        raise Invalid("Cannot restore single files of a virtual machine's disk. Restore all of it with --name")
+        raise Invalid(
+            "Cannot restore single files of a virtual machine's disk. Restore the whole virtual machine as a copy "
+            "with --name"
+        )
 
 
 async def _check_room(place: _Place, files: HostVolume) -> None:
@@ -292,9 +307,9 @@ async def _check_room(place: _Place, files: HostVolume) -> None:
         needed += await place.driver.usage(volume) or 0
     if needed > place.size:
         raise Invalid(
-            f'The restored files do not fit into {place.change.kind} "{place.change.name}" beside its present ones: '
-            f"that needs {format_size(needed)}, and its size is {format_size(place.size)}. Increase the size, or "
-            "delete files first"
+            f'The restored files do not fit into {place.change.kind} "{place.change.name}" in addition to its present '
+            f"files: together they need {format_size(needed)}, and its size is {format_size(place.size)}. Increase "
+            "the size, or delete files first"
         )
 
 

@@ -156,7 +156,11 @@ class Existing:
     @property
     def warnings(self) -> list[str]:
         """The warnings for a plan that uses this volume."""
-        return [] if self.is_same else ["It is another volume than the one that was saved"]
+        return (
+            []
+            if self.is_same
+            else ["This is a different volume from the one in the backup, although it has the same name"]
+        )
 
 
 @dataclass(frozen=True)
@@ -230,7 +234,7 @@ class Plan:
             change = RestoreChange(fate, "instance", spec.project, spec.name, warnings=[*instance.warnings])
             changes.append(msgspec.structs.replace(change, starts=instance.starts, notes=[*instance.notes]))
         for newcomer in self.newcomers:
-            warnings = ["It has joined the stack since the backup. It keeps its data, and is left stopped"]
+            warnings = ["This instance has joined the stack since the backup. It keeps its data, and is left stopped"]
             changes.append(RestoreChange("stop", "instance", newcomer.project, newcomer.name, warnings=warnings))
         for volume in self.volumes:
             record = volume.record
@@ -255,7 +259,7 @@ class Plan:
 
 def _network_changes(plan: NetworkPlan) -> list[RestoreChange]:
     project = plan.project
-    renumbered = ["It gets the subnet back that it had at the time of the backup"]
+    renumbered = ["The network gets the subnet back that it had at the time of the backup"]
     new = [saved.record.listen_address for saved in plan.forwards if saved.record.listen_address not in plan.existing]
     return [
         *(RestoreChange("create", "network-acl", project, record.name) for record in plan.acls),
@@ -293,7 +297,9 @@ def check_expected(options: RestoreOptions, changes: Sequence[RestoreChange]) ->
     """Raise PreconditionFailed if a restore would touch something that the client has not agreed to."""
     risky = (change for change in changes if change.action == "overwrite" or change.used_by or change.warnings)
     if options.expected is not None and any(change not in options.expected for change in risky):
-        raise PreconditionFailed("The plan of the restore has changed since it was shown. Repeat the command")
+        raise PreconditionFailed(
+            "The plan of the restore has changed since it was shown. Repeat the command to see the new plan"
+        )
 
 
 def is_same_instance(present: Expanded, saved: SavedInstance) -> bool:
@@ -304,7 +310,11 @@ def is_same_instance(present: Expanded, saved: SavedInstance) -> bool:
 def instance_warnings(present: Expanded, saved: SavedInstance, options: RestoreOptions) -> list[str]:
     """Return a warning if a restore would overwrite another instance that merely has the saved instance's name."""
     is_expected = options.is_copy or is_same_instance(present, saved)
-    return [] if is_expected else ["It is another instance than the one that was saved"]
+    return (
+        []
+        if is_expected
+        else ["This is a different instance from the one in the backup, although it has the same name"]
+    )
 
 
 def kept_protection(config: Mapping[str, str]) -> list[str]:
@@ -319,13 +329,22 @@ def check_overwritable(existing: Existing, options: RestoreOptions) -> None:
     """Raise Invalid unless a restore may write into an existing volume."""
     remedy = f"To overwrite it anyway, add --overwrite-volume {quote_word(existing.label)}"
     if existing.elsewhere and not (existing.is_shared and options.stack):  # A stack fetches its volumes.
-        raise Invalid(f'Volume "{existing.label}" is on {existing.elsewhere}. Restore it there, or use --name')
+        raise Invalid(
+            f'Volume "{existing.label}" is on {existing.elsewhere}. Restore the backup on that member, or use --name '
+            "to restore a copy"
+        )
     if existing.label in options.overwrite_volumes or (existing.is_same and not options.name):
         return
     if existing.others:
-        raise Invalid(f'Volume "{existing.label}" now serves {", ".join(existing.others)}. {remedy}, or use --name')
+        raise Invalid(
+            f'Volume "{existing.label}" is now used by {", ".join(existing.others)}. {remedy}, or use --name to '
+            "restore a copy"
+        )
     if not (existing.is_same or existing.is_own):
-        raise Invalid(f'Volume "{existing.label}" is not the one in the backup, but has its name. {remedy}')
+        raise Invalid(
+            f'Volume "{existing.label}" is not the one in the backup, but a different volume with the same name. '
+            f"{remedy}"
+        )
 
 
 def fate_of(existing: Existing | None, options: RestoreOptions, *, has_data: bool) -> Fate:
@@ -353,16 +372,22 @@ def fate_of(existing: Existing | None, options: RestoreOptions, *, has_data: boo
     if not options.keep_volumes and (has_data or not is_rightful):
         raise AlreadyExists(_exists_error(existing, options))
     if existing.elsewhere and not existing.is_shared:
-        raise Invalid(f'Volume "{existing.label}" is on {existing.elsewhere}. Restore the instance there')
+        raise Invalid(
+            f'Volume "{existing.label}" is on {existing.elsewhere}. Restore the instance there, because the instance '
+            "needs that volume"
+        )
     return "attach"
 
 
 def _exists_error(existing: Existing, options: RestoreOptions) -> str:
     if existing.others and not existing.is_own and (options.is_copy or not existing.is_same):
         shared = ", or --keep-volumes to share it" if options.name else ""
-        return f'Volume "{existing.label}" exists and serves {", ".join(existing.others)}. Use --name{shared}'
+        return (
+            f'Volume "{existing.label}" exists and is used by {", ".join(existing.others)}. Use --name to restore a '
+            f"copy{shared}"
+        )
     kept = ", --keep-volumes to attach it as it is" if options.name else ""
-    return f'Volume "{existing.label}" exists. Use --replace to overwrite it{kept}, or --name'
+    return f'Volume "{existing.label}" exists. Use --replace to overwrite it{kept}, or --name to restore a copy'
 
 
 def describe(view: View, member: int, project: str, id: str, own: Collection[str], *, is_same: bool) -> Existing:
@@ -474,13 +499,16 @@ class Planner:
         if ids and not options.replace:
             raise AlreadyExists(f'Stack "{options.stack}" exists. Use --replace to overwrite it, or --name for a copy')
         if len(set(self._names.values())) < len(self._names):
-            raise Invalid(f'Two instances would have the same name in stack "{options.stack}". Rename one first')
+            raise Invalid(
+                f'Two instances would have the same name in stack "{options.stack}". Rename one of them first'
+            )
         for saved in self._manifest.instances:
             present = self._present.get(saved.id)
             if present and saved.stack and stacks.name_of(present.record) != self._stack_for(saved):
                 raise AlreadyExists(
-                    f'Instance "{present.name}" exists, and is not in stack "{self._stack_for(saved)}". Set its '
-                    f"{STACK} if it belongs there, or use --name for a copy"
+                    f'Instance "{present.name}" exists, and is not in stack "{self._stack_for(saved)}". If the '
+                    f"instance belongs in that stack, set its {STACK}. Otherwise use --name to restore a copy of the "
+                    "stack"
                 )
         restored = {present.id for present in self._present.values()}
         return [expand(self._view, id) for id in ids if id not in restored]
@@ -525,7 +553,9 @@ class Planner:
         nics = {name: nic for name, nic in instance.spec.devices.items() if nic.get("network") not in created}
         missing = missing_networks(self._view, instance.spec.project, nics)
         if missing and instance.starts:  # The other services would run without this one.
-            raise Invalid(f'Cannot start "{instance.spec.name}": {missing[0]}. Create it first, or use --no-start')
+            raise Invalid(
+                f'Cannot start "{instance.spec.name}": {missing[0]}. Create the network first, or use --no-start'
+            )
         return replace(instance, warnings=[*instance.warnings, *missing])
 
     def _devices(self, spec: InstanceSpec) -> Devices:
@@ -549,7 +579,10 @@ class Planner:
                     and shared.isdisjoint(disk.name for disk in disks.of_instance(self._view, present))
                 ):
                     del self._names[other.id], self._present[other.id]
-                    warnings.append(f"Instance {present.name} no longer shares its volumes, and is not restored")
+                    warnings.append(
+                        f"Instance {present.name} no longer shares its volumes with the restored instance, and is not "
+                        "restored"
+                    )
         return warnings
 
     def _instance(self, saved: SavedInstance, volumes: Sequence[PlannedVolume], warnings: list[str]) -> PlannedInstance:
@@ -583,15 +616,19 @@ class Planner:
         if not self._options.replace and name != self._options.name:
             raise AlreadyExists(
                 f'Instance "{name}" of the same backup exists. Use --keep-volumes to restore only '
-                f'"{self._options.name}" and attach the present volumes, --replace to overwrite the group, or --name'
+                f'"{self._options.name}" and attach the present volumes, --replace to overwrite all instances of the '
+                "backup, or --name to restore copies"
             )
         if not self._options.replace:
-            raise AlreadyExists(f'Instance "{name}" exists. Use --replace to overwrite it, or --name')
+            raise AlreadyExists(f'Instance "{name}" exists. Use --replace to overwrite it, or --name to restore a copy')
         if present.record.member != self._member:
             member = name_of(self._view, present.record.member)
-            raise Invalid(f'Instance "{name}" is on {member}: replace it there, or use --name')
+            raise Invalid(f'Instance "{name}" is on {member}: replace it there, or use --name to restore a copy')
         if present.type != saved.type:
-            raise Invalid(f'Cannot replace "{name}" with an instance of type "{saved.type}". Use --name')
+            raise Invalid(
+                f'Cannot replace "{name}" with an instance of type "{saved.type}". Use --name to restore under a new '
+                "name"
+            )
         if is_true(present.config.get("security.protection.delete")):
             raise Invalid(f'Cannot replace "{name}": it is protected by security.protection.delete')
 

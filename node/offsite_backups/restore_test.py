@@ -84,7 +84,9 @@ class RestoreTests:
                 await self._test(found, config, operation)
             except (NodeError, DriverError):
                 if settings_of(self._node.store.view(), self._node.member).evacuated:
-                    raise OperationCancelled("The test was cancelled, because its member is evacuated") from None
+                    raise OperationCancelled(
+                        "The test was cancelled, because its member is evacuated. Run the restore test again"
+                    ) from None
                 raise
 
     async def _test(self, found: Found, config: Mapping[str, str], operation: Operation) -> None:

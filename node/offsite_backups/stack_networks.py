@@ -151,7 +151,7 @@ def plan(
         elif present.config.get(STACK, "") not in ("", saved.config[STACK]):
             raise AlreadyExists(
                 f'Cannot restore the network "{saved.name}": that name now belongs to a network of the stack '
-                f'"{present.config[STACK]}". Rename that network, or use --name'
+                f'"{present.config[STACK]}". Rename that network, or use --name to restore a copy'
             )
         elif may_renumber and STACK in present.config and _subnets(present.config) != _subnets(saved.config):
             renumbered.append(saved)
@@ -370,7 +370,7 @@ class NetworkRestores:
             try:
                 await self._commit(partial(add_forward, planned=planned, saved=saved), requestor)
             except (AlreadyExists, Forbidden, Invalid, NotFound) as error:
-                problems.append(f"The address {saved.record.listen_address} is missing: {error_message(error)}")
+                problems.append(f"The address {saved.record.listen_address} was not restored: {error_message(error)}")
         return problems
 
     async def _commit(self, change: Callable[[Tx], T], requestor: str) -> T:

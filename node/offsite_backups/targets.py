@@ -124,7 +124,10 @@ def validate(target: Target, state_directory: Path) -> None:
 def _check_secret(target: Target, kind: str) -> None:
     secret = target.secret
     if not secret.key or not secret.key.isprintable() or secret.key != secret.key.strip():
-        raise Invalid("The repository needs a key: one line of text, which you must also keep outside the cluster")
+        raise Invalid(
+            "The repository needs a key for its encryption. Give one line of text, and keep a copy of the key outside "
+            "the cluster"
+        )
     if any(len(value) > _MAX_SECRET or "\0" in value for value in (secret.key, *secret.credentials.values())):
         raise Invalid(f"A key or credential must have at most {_MAX_SECRET} characters, and no NUL")
     expected = CREDENTIALS[kind]
@@ -148,7 +151,7 @@ def add(tx: Tx, id: str, target: Target) -> None:
 def update(tx: Tx, id: str, old: Target, new: Target) -> None:
     """Replace a target with a valid one of the same name, unless it has changed since it was `old`."""
     if tx.get(TARGETS, id) != old:
-        raise Invalid(f'Backup target "{old.name}" was changed meanwhile. Try again')
+        raise Invalid(f'Backup target "{old.name}" was changed meanwhile by another request. Try again')
     _put(tx, id, new)
     tx.event("backup-target-updated", target_url(new.name))
 

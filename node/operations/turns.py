@@ -277,7 +277,7 @@ class Turns:
             self.transfers.leave(turn)
             raise OverBudget(
                 f'Project "{project}" has {self.transfers.limits.per_project} transfers from or to this member '
-                "already: wait for one to finish, and try again"
+                "already, which is the limit. Wait for a transfer to finish, and try again"
             )
         return turn
 

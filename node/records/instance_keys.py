@@ -525,7 +525,9 @@ def validate_config(config: Mapping[str, str], profile: bool = False) -> None:
                 if name.startswith(f"{kind}."):
                     raise InvalidKey(f"{kind.capitalize()} keys can only be set on instances")
     if profile and STACK in config:
-        raise InvalidKey(f"{STACK} can only be set on instances, because each joins a stack by itself")
+        raise InvalidKey(
+            f"{STACK} can only be set on instances, not on profiles. Set the key on each instance of the stack"
+        )
     _check_sysctls(config)
     check_environment(config)
     INSTANCE_KEYS.validate(config)

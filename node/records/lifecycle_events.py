@@ -319,8 +319,9 @@ EXPLICIT_ACTIONS = {
     "instance-image-updated": "An application container now has the image `digest`. The old one is in `snapshot`.",
     "instance-image-update-failed": "An application container was not updated, because of `reason`.",
     "instance-restored": "An instance was restored from the snapshot in `snapshot`.",
-    "instance-failed-over": "Member `to` took over an instance from member `from`, whose lease had expired. Without "
-    "shared storage, its files are as they were at `replica_taken_at`.",
+    "instance-failed-over": "An instance failed over from member `from`, which had stopped responding, to "
+    "member `to`. Without shared "
+    "storage, its files are as they were at `replica_taken_at`.",
     "network-address-acquired": "`member` has taken the address of a forward or load balancer on an overlay.",
     "image-refreshed": "An image was replaced by a newer one from its source.",
     "storage-volume-restored": "A custom volume was restored from the snapshot in `snapshot`.",
@@ -343,8 +344,9 @@ EXPLICIT_ACTIONS = {
     "cluster-group-updated": "The description or the members of a cluster group were replaced.",
     "cluster-group-renamed": "A cluster group was renamed from `old_name`.",
     "cluster-group-deleted": "A cluster group was deleted.",
-    "cluster-member-fenced": "A member's lease has expired, so its protected instances are no longer running.",
-    "cluster-member-healed": "The last of a fenced member's instances that can fail over has a new member.",
+    "cluster-member-fenced": "A member has been out of contact for so long that its protected instances are "
+    "certain to have stopped.",
+    "cluster-member-healed": "All instances of a failed member that can fail over have moved to other members.",
     "cluster-certificate-updated": "The cluster certificate was replaced.",
 }
 """Descriptions, for the manual, of the actions that transaction functions add with `Tx.event`."""

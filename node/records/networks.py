@@ -359,7 +359,9 @@ def find_acl(view: View, name: str, project: str) -> Acl | None:
 def get_acl(view: View, name: str, project: str) -> Acl:
     """Return the ACL that a project knows by a name, or raise Invalid."""
     if (record := find_acl(view, name, project)) is None:
-        raise Invalid(with_remedy(f'Network ACL "{name}" does not exist', 'Create it with "lxc network acl create"'))
+        raise Invalid(
+            with_remedy(f'Network ACL "{name}" does not exist', 'Create it with "lxd-node network acl create"')
+        )
     return record
 
 

@@ -13,9 +13,9 @@ MEMBER_OFFLINE = "Offline cluster member"
 NO_QUORUM = "Cluster has no quorum"
 """The problem type that the members report while the cluster has no leader."""
 NO_QUORUM_REMEDY = (
-    'Run "lxd-node status" on the missing members: they may have a quorum of their own. Bring them or their network '
-    'back. If their addresses have changed, run "lxd-node cluster set-addresses" on each member. '
-    "Only if they are lost for good, run: lxd-node cluster recover"
+    'Run "lxd-node status" on the missing members: they may have a quorum of their own. Start those members, or '
+    'repair their network. If their addresses have changed, run "lxd-node cluster set-addresses" on each member. Only '
+    "if they are lost for good, run: lxd-node cluster recover"
 )
 
 

@@ -182,7 +182,10 @@ def _check_role(tx: Tx, transitions: Transitions, step: tuple[str, str], change:
         return
     if Role.BYSTANDER in roles:
         raise has_moved(change.noun, change.record.name)
-    raise Superseded(f'{subject} is in the phase "{step[0]}", and cannot become "{step[1]}". Repeat the command')
+    raise Superseded(
+        f'{subject} was changed by another operation: it is in the phase "{step[0]}", and cannot become "{step[1]}". '
+        "Repeat the command"
+    )
 
 
 def _roles(tx: Tx, change: _Change) -> set[Role]:
@@ -217,7 +220,10 @@ def _check_not_in_takeover(tx: Tx, change: _Change) -> None:
     key = takeover_of(tx.peek, change.id)
     if key and (TAKEOVERS.name, "", key) not in tx.written_keys and not _is_removed(tx, change.old.member):
         if is_leaving:
-            raise Unavailable(f"Instance '{change.old.name}' is failing over. Try again afterwards")
+            raise Unavailable(
+                f"Instance '{change.old.name}' is failing over to another member. Try again when the failover has "
+                "finished"
+            )
         raise volume_failing_over(change.old.name)
 
 

@@ -57,7 +57,7 @@ def required_release(view: View, level: int) -> str:
 def outdated_message(view: View, needed: int) -> str:
     """Return the error message for a write sent to a member that is too old for the cluster's schema version."""
     return (
-        f"lxd-node on this member supports schema version {SCHEMA_VERSION}, but the cluster is at version {needed}: "
-        f"nothing was changed, and this member's data is frozen at index {view.state.index}. Install "
-        f"{required_release(view, needed)} here, or use another member"
+        f"lxd-node on this member is too old: it supports schema version {SCHEMA_VERSION}, but the cluster is at "
+        f"version {needed}. Nothing was changed, and this member's database has stopped at index {view.state.index}. "
+        f"Install {required_release(view, needed)} here, or use another member"
     )

@@ -128,7 +128,10 @@ class Configuration:
                 # Fail before the old address is given up. If the host has lost it, it cannot be bound again.
                 self._node.store.check_quorum()
                 if address := self._node.unrecorded_address():
-                    raise Unavailable(f"Nothing was changed: this member is still moving to {address}. Try again")
+                    raise Unavailable(
+                        f"Nothing was changed: this member is still moving to {address} after an earlier change of "
+                        "its address. Try again in a moment"
+                    )
             await self._listener.listen(setting_db.listen_addresses(after))
         try:
             debug, old = (with_port(side.get(DEBUG_ADDRESS, "")) for side in (after, before))

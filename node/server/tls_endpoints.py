@@ -167,7 +167,10 @@ class Endpoints:
         config |= moved_settings(config, address)
         failure = f"Nothing was changed: {member_db.name_of(self._node.store.view(), self._node.member)} (this host)"
         if is_missing_on_host(config):
-            raise Invalid(f"{failure} does not have the address {address}. Configure it first, or correct the list")
+            raise Invalid(
+                f"{failure} does not have the address {address}. Configure the address on the host first, or correct "
+                "the address in the command"
+            )
         wanted = listen_addresses(config)
         needed = address if address in wanted else config[ADDRESS]
         try:
@@ -299,8 +302,8 @@ class Endpoints:
         unreachable = [member.name for member in member_db.members(view) if member.number not in reachable]
         if unreachable:
             raise Unavailable(
-                f"Nothing was changed: {', '.join(unreachable)} must know the new key before it is used. Start these "
-                "members, or remove them"
+                f"Nothing was changed: {', '.join(unreachable)} must know the new key before it is used, but cannot "
+                "be reached. Start these members, or remove them from the cluster"
             )
 
     async def _await_others(self) -> None:

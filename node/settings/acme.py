@@ -40,7 +40,8 @@ def read(view: View) -> AcmeSettings | None:
         return None
     if not (get(keys.EMAIL) and is_true(get(keys.AGREE_TOS))):
         raise Invalid(
-            f"{keys.DOMAIN} needs {keys.EMAIL} and {keys.AGREE_TOS}=true. Set them first, or together with it"
+            f"{keys.DOMAIN} needs {keys.EMAIL} and {keys.AGREE_TOS}=true. Set those two keys first, or in the same "
+            "command"
         )
     uses_dns = get(keys.CHALLENGE) == keys.DNS_01
     if uses_dns != bool(get(keys.PROVIDER)):

@@ -58,7 +58,8 @@ class DaemonStorage:
             "is in a shared pool": driver.is_shared,
             "is in use": volumes_db.used_by(tx, pool, volume),
             "has snapshots": tx.raw_records(VOLUME_SNAPSHOTS.name, id),
-            "has a snapshots.schedule. Unset that": volume.config.get("snapshots.schedule") and not is_rollback,
+            "has a snapshots.schedule. Unset that key first": volume.config.get("snapshots.schedule")
+            and not is_rollback,
         }
         for obstacle in (text for text, applies in obstacles.items() if applies):
             raise Invalid(f'Cannot set {key}: the volume "{name}" {obstacle}')

@@ -19,7 +19,7 @@ STALL_TIMEOUT = 60.0
 def check_streamable(compressor: str) -> None:
     """Raise Invalid if a compression algorithm cannot write to a pipe."""
     if compressor == SQUASHFS:
-        raise Invalid('A backup in squashfs format cannot be streamed. Set "compression_algorithm" to another one')
+        raise Invalid('A backup in squashfs format cannot be streamed. Choose another "compression_algorithm"')
 
 
 class DirectBackup:
@@ -95,6 +95,8 @@ class DirectBackup:
             with trio.fail_after(STALL_TIMEOUT):
                 await self._sender.send(block)
         except trio.TooSlowError:
-            raise NodeError(f"The client has read nothing of the backup for {STALL_TIMEOUT:g} s") from None
+            raise NodeError(
+                f"The backup was cancelled, because the client has read nothing of it for {STALL_TIMEOUT:g} s"
+            ) from None
         except trio.BrokenResourceError:
             raise NodeError("The client has stopped reading the backup") from None

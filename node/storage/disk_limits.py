@@ -42,8 +42,8 @@ class DiskLimit:
         """Raise Forbidden if the pool cannot enforce the size of a new volume."""
         if self.key and not self._driver.capabilities.quotas:
             raise Forbidden(
-                f'Project "{self._project}" has "{self.key}", but storage pool "{self._driver.pool}" cannot enforce '
-                f"sizes: {NO_PROJECT_QUOTAS}. Use another pool"
+                f'Project "{self._project}" has the limit "{self.key}", but storage pool "{self._driver.pool}" cannot '
+                f"enforce sizes: {NO_PROJECT_QUOTAS}. Use another pool"
             )
 
     async def check_fits(self, volume: Volume, size: int, name: str) -> None:

@@ -168,8 +168,9 @@ def reattached(
             result[disk.device] |= {"pool": same.pool, "source": renamed_source(devices[disk.device], same.name)}
         elif disk.volume and other_users(view, instance, disk.volume):
             raise Invalid(
-                f'The volume that disk "{disk.device}" attached is gone, and "{disk.name}" now serves another '
-                "instance. Rename that volume first, or attach it as that disk to share it"
+                f'The volume that disk "{disk.device}" attached is gone, and its name "{disk.name}" now belongs to a '
+                "volume of another instance. Rename that other volume first. To share it instead, first attach it to "
+                f'this instance as disk "{disk.device}"'
             )
     return result
 

@@ -48,7 +48,10 @@ class SnapshotVolumes:
         """
         driver, volume = self._pools.driver(pool), _volume(instance, name)
         if await driver.has_volume(volume):
-            raise DriverError(f"An orphaned volume already exists for {volume}: move {driver.location(volume)} away")
+            raise DriverError(
+                f"An orphaned volume already exists for {volume}: the pool has data under that name that is not in "
+                f"the database. Move {driver.location(volume)} out of the pool, or choose another name"
+            )
 
     async def create(self, pool: str, instance: str, name: str, freeze: Freezer | None = None) -> None:
         """Create a snapshot of an instance's root volume. `freeze` freezes a running instance for the copy."""

@@ -174,7 +174,8 @@ class Storage(Pools):
             if pool_paths := [path for path in paths if f"/{POOLS_DIRECTORY}/{pool}/" in path]:
                 raise Invalid(
                     f'storage pool "{pool}" has volumes with no database record on {name_of(view, number)}: '
-                    f'{", ".join(pool_paths)}. Run "lxd-node adopt" or "lxd-node forget" there'
+                    f'{", ".join(pool_paths)}. On that member, recover the volumes with "lxd-node adopt", or delete '
+                    'them with "lxd-node forget"'
                 )
 
     async def _orphan_paths_of(self, number: int) -> list[str]:

@@ -206,7 +206,10 @@ class Pools(ResourceReconciler[Pool]):
             return
         link.parent.mkdir(mode=0o711, exist_ok=True)
         if link.exists() and not link.is_symlink():
-            raise DriverError(f"{link} exists and is not a symlink: move it away")
+            raise DriverError(
+                f"{link} exists and is not a symlink, but lxd-node needs that path for a link to the instance's "
+                "volume. Move it to another directory"
+            )
         link.unlink(missing_ok=True)
         link.symlink_to(path)
 

@@ -103,7 +103,10 @@ def convert_lxd_layout(mount_point: Path, pool: Pool) -> None:
     """
     try:
         if machines := _entries(mount_point / "virtual-machines"):
-            raise DriverError(f"The pool has virtual machines, which are not supported: move {machines[0]} away")
+            raise DriverError(
+                "Cannot recover the pool: it has virtual machines, and recovering those from a pool of LXD is not "
+                f"supported. Move {machines[0]} out of the pool first"
+            )
         for parent in _entries(mount_point / "containers-snapshots"):
             target = mount_point / DIRECTORIES[Kind.SNAPSHOT][0]
             target.mkdir(mode=DIRECTORIES[Kind.SNAPSHOT][1], exist_ok=True)

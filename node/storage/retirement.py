@@ -63,7 +63,9 @@ def _originals(view: View, ids: Collection[str]) -> list[Original]:
     for id in sorted(ids):
         original = original_of(view, id)
         if original is None:
-            raise NoOriginal(f"The volume with the ID {id} has no record")
+            raise NoOriginal(
+                f"Cannot delete the old copy of a volume, because the volume (ID {id}) is not in the database"
+            )
         if takeover_of(view, id):
             raise Unavailable(f"{name_of(view, original.member)} is still creating the {original.volume.on_host}")
         originals.append(original)
@@ -107,12 +109,16 @@ class Retirement:
         except NodeError:  # A volume that a user has just deleted or moved must not be reported as lost.
             await store.confirm()
             if _originals(store.view(), ids) != originals:
-                raise Unavailable("A volume has moved while its member was asked about it") from None
+                raise Unavailable(
+                    "The old copy of a volume is kept for now, because the volume has just moved again. Try again"
+                ) from None
             raise
 
         def retire(tx: Tx) -> None:
             if _originals(tx, ids) != originals:
-                raise Unavailable("A volume has moved while its member was asked about it")
+                raise Unavailable(
+                    "The old copy of a volume is kept for now, because the volume has just moved again. Try again"
+                )
             record(tx)
 
         await store.transact(retire, requestor=f"member:{self._node.member}", request=request)
@@ -123,7 +129,10 @@ class Retirement:
             await self.confirm(volumes)
             return
         if holder not in self._node.members.reachable():
-            raise Unavailable(f"{name_of(self._node.store.view(), holder)} has the other copy, and is offline")
+            raise Unavailable(
+                f"The old copy of the data is kept for now, because {name_of(self._node.store.view(), holder)} has "
+                "the other copy, and is offline"
+            )
         try:
             response = await self._node.peers.query(holder, PATH, volumes)
         except ConnectionBroken as error:
@@ -140,6 +149,12 @@ class Retirement:
         for volume in volumes:
             driver = self._pools.driver(volume.pool)
             if failure := await driver.describe_failure():
-                raise NodeError(f"{member} has the other copy of the {volume.on_host}, but its pool fails: {failure}")
+                raise NodeError(
+                    f"The old copy of the {volume.on_host} is kept, because {member} has the other copy, but its pool "
+                    f"fails: {failure}"
+                )
             if not await driver.has_volume(volume.on_host):
-                raise NodeError(f"{member} should have the other copy of the {volume.on_host}, but it is missing")
+                raise NodeError(
+                    f"The old copy of the data is kept: {member} should have the other copy of the {volume.on_host}, "
+                    "but it is missing"
+                )

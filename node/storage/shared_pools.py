@@ -104,7 +104,9 @@ class SharedPools:
         """Take over an existing backing store that no pool of this cluster uses, and return the configuration."""
         store = _backing_store(driver)
         if users := self._users_of(store):
-            raise NodeError(f'Cannot recover the pool: storage pool "{users[0].name}" uses the OSD pool "{store}"')
+            raise NodeError(
+                f'Cannot recover the pool: storage pool "{users[0].name}" uses the OSD pool "{store}" already'
+            )
         return await driver.recover(partial(recovery_files.describe_lxd_snapshot, pool))
 
     async def _delete_if_unused(self, pool: Pool, config: dict[str, str]) -> None:

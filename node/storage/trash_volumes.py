@@ -56,8 +56,8 @@ class TrashVolumes:
             project = trash.project_name(view, entry)
             command = shell_command("lxd-node trash delete", id, project=project)
             raise NodeError(
-                f'Failed to move "{entry.name}" to the trash: {error_message(error)}. This is retried. To delete it '
-                f'permanently instead, run "{command}"'
+                f'Failed to move "{entry.name}" to the trash: {error_message(error)}. lxd-node keeps trying. To '
+                f'delete it permanently instead, run "{command}"'
             ) from error
 
     async def check_exists(self, id: str, entry: TrashedObject) -> None:
@@ -78,8 +78,8 @@ class TrashVolumes:
         for live, stored in zip(volumes_of(view, id, entry, name), volumes_of(view, id, entry), strict=True):
             if live != stored and await driver.has_volume(live):
                 raise NodeError(
-                    f'Cannot restore "{entry.name}": an orphaned volume exists at {driver.location(live)}. Choose '
-                    'another name, or see "lxd-node adopt"'
+                    f'Cannot restore "{entry.name}": an orphaned volume exists at {driver.location(live)}. Restore '
+                    'under another name, or see "lxd-node adopt" for how to recover the orphaned volume'
                 )
             if live == stored:  # The snapshot of a custom volume is named by its ID.
                 await driver.activate(live)

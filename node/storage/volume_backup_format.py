@@ -69,7 +69,7 @@ def decode(text: bytes) -> VolumeIndex:
     try:
         document = load_untrusted_yaml(text)
         if not isinstance(document, dict) or document.get("type") != "custom":
-            raise Invalid('The file is not a backup of a custom volume: import an instance with "lxc import"')
+            raise Invalid('The file is not a backup of a custom volume: import an instance with "lxd-node import"')
         config = _without_nulls(document.get("config"))
         if isinstance(config, dict):
             snapshots = config.get("volume_snapshots", [])

@@ -145,7 +145,10 @@ class VolumeCopies:
         """
         old = self.volume_to_refresh(target)
         if old == source.id:
-            raise Invalid(f"Volume '{target.volume.name}' cannot be refreshed from itself: restore a snapshot of it")
+            raise Invalid(
+                f"Volume '{target.volume.name}' cannot be refreshed from itself. To return to an earlier state, "
+                "restore a snapshot of the volume"
+            )
         ids = [source.id, old] if old else [source.id]
         await self._node.wait_until_ready()
         async with AsyncExitStack() as stack:

@@ -115,8 +115,9 @@ def check_no_pending_shift(local_state: LocalState, id: str, volume: Volume) -> 
     """
     if id in local_state.names(SHIFTS):
         raise NodeError(
-            f"A UID/GID shift of the files in volume '{volume.name}' was interrupted. Start a container that "
-            "uses the volume on its member to complete the shift, or restore a snapshot"
+            f"A UID/GID shift of the files in volume '{volume.name}' was interrupted, so some files have the wrong "
+            "owner. To complete the shift, start a container that uses the volume on the volume's member. "
+            "Alternatively, restore a snapshot"
         )
 
 

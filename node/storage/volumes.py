@@ -91,7 +91,7 @@ class Volumes:
             NodeError: The request is invalid. Messages match LXD's.
         """
         if volume.content_type == "iso":
-            raise Invalid('An ISO volume cannot be empty. Use "lxc storage volume import POOL FILE NAME"')
+            raise Invalid('An ISO volume cannot be empty. Use "lxd-node storage volume import POOL FILE NAME"')
         driver = self._pools.driver(pool)
         has_own_mapping = volume.is_block or volume.config.keys() & {keys.SHIFTED, keys.UNMAPPED}
         inherited = keys.SNAPSHOT_KEYS if has_own_mapping else keys.CUSTOM_ONLY
@@ -230,8 +230,8 @@ class Volumes:
             self._node.store.dry_run(lambda tx: volumes_db.reserve(tx, *tx.get_by_name(POOLS, driver.pool), fresh))
             location = driver.location(to_driver_volume(fresh))
             raise NodeError(
-                f'Cannot create volume "{fresh.name}": {location} exists already but has no database record. See '
-                "lxd-node adopt"
+                f'Cannot create volume "{fresh.name}": {location} exists already but has no database record. Choose '
+                "another name, or recover the existing data with lxd-node adopt"
             )
 
     async def update(
@@ -575,7 +575,10 @@ class Volumes:
         committed.
         """
         if self._leftover(id) and await self._node.store.barrier() is not None:
-            raise Unavailable("cannot confirm with the cluster that the volume must still be deleted")
+            raise Unavailable(
+                "Cannot clean up a partly created or partly deleted volume, because this member cannot reach the "
+                "cluster's quorum. Try again when a majority of the members is online"
+            )
 
     def _leftover(self, id: str) -> tuple[str, str, Volume] | None:
         """Return (pool ID, pool name, record) of a local volume left partly created or deleted, else None."""
@@ -591,4 +594,7 @@ class Volumes:
 def _check_same_deletion(view: View, pool_id: str, id: str, volume: Volume) -> None:
     """Raise Unavailable if the successor of a moved volume has been moved or deleted since `volume` was read."""
     if volumes_db.get(view, pool_id, id).deletion != volume.deletion:
-        raise Unavailable(f'The new copy of volume "{volume.name}" has just been moved or deleted')
+        raise Unavailable(
+            f'The old copy of volume "{volume.name}" is kept for now, because its new copy has just been moved or '
+            "deleted. Try again"
+        )

@@ -140,7 +140,10 @@ def locate_on_member(view: View, id: str, member: int) -> tuple[str, Volume]:
     """
     pool, volume = locate(view, id)
     if volume.phase == "deleting":
-        raise NotFound(f"Volume '{volume.name}' has been moved or deleted. Repeat the command where it is now")
+        raise NotFound(
+            f"Volume '{volume.name}' has been moved or deleted. If it has moved, repeat the command with its new "
+            "location"
+        )
     if volume.member != member:
         raise NotFound(f"Volume '{volume.name}' is no longer on this member. If it has moved, repeat the command")
     check_not_in_takeover(view, id, volume.name)
@@ -267,7 +270,7 @@ def replace_root(tx: Tx, pool: Pool, project: str, name: str, description: str, 
 def _check_change(driver: str, volume: Volume, new: Mapping[str, str]) -> None:
     changed = {key for key in volume.config.keys() | new.keys() if volume.config.get(key) != new.get(key)}
     if volume.kind == "container" and "size" in changed:
-        command = shell_command("lxc config device set", volume.name, "root", "size=...")
+        command = shell_command("lxd-node config device set", volume.name, "root", "size=...")
         raise Invalid(
             f'The [size] properties cannot be changed for "{driver}" storage volumes of instances: set the '
             f"size on the root disk device ({command})"
@@ -315,8 +318,8 @@ def check_attachable(volume: Volume, disk: Mapping[str, str]) -> None:
     check_not_reserved(volume)
     if disk.get("path") and volume.is_block:
         raise Invalid(
-            f'Custom block volumes cannot be used on containers: "{volume.name}" has no file system. '
-            "A virtual machine can have it without a path"
+            f'Custom block volumes cannot be used on containers: "{volume.name}" has no file system. To attach the '
+            "volume to a virtual machine, leave out the path"
         )
     if not disk.get("path") and not volume.is_block:
         raise Invalid("Custom filesystem volumes require a path to be defined")
@@ -398,8 +401,8 @@ def check_movable(view: View, pool: str, volume: Volume, new_pool: str, project:
         )
         if names:
             raise Invalid(
-                f'Cannot move volume "{volume.name}" to the local pool "{new_pool}": instances on other members attach '
-                f"it. First detach it from {', '.join(names)}, or move them to its member"
+                f'Cannot move volume "{volume.name}" to the local pool "{new_pool}": instances on other members '
+                f"attach it. First detach it from {', '.join(names)}, or move those instances to the volume's member"
             )
 
 

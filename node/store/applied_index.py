@@ -30,9 +30,8 @@ _NAME = "bookmark"
 _POLL_INTERVAL = 0.2
 """Seconds between checks whether the database has reached the watermark."""
 _TOO_OLD = (
-    "This member's database is missing recent changes that it has already applied to the host. Its "
-    "instances are left unchanged until the cluster has quorum: start the other members, and free up space "
-    "if the disk is full"
+    "This member's database is missing recent changes that the member had already applied, so lxd-node leaves its "
+    "instances unchanged until the cluster has quorum. Start the other members, and free up space if the disk is full"
 )
 
 
@@ -87,7 +86,8 @@ class WatermarkWriter:
         """
         if self.is_ahead and not recorded.is_set():
             logger.warning(
-                "database is older than the host's state; leaving the host unchanged until the cluster has quorum"
+                "the database lacks changes that were already applied to this host; leaving the host unchanged until "
+                "the cluster has quorum"
             )
         while self.is_ahead and not recorded.is_set():
             with trio.move_on_after(_POLL_INTERVAL):
@@ -122,7 +122,9 @@ class WatermarkWriter:
             try:
                 self._overwrite(frame(msgspec.msgpack.encode(newest)))
             except OSError as error:
-                logger.warning("failed to write the applied-index watermark", error=error.strerror)
+                logger.warning(
+                    "failed to record which database changes were applied to this host", error=error.strerror
+                )
             else:
                 self._written = newest
 

@@ -65,7 +65,7 @@ _CONFLICT_WHILE_IN_DOUBT = (
 )
 
 _LEAVE_HINT = (
-    'Its instances keep running. To keep them, run "lxd-node cluster leave", which converts it to a '
+    'This server\'s instances keep running. To keep them, run "lxd-node cluster leave", which makes this a '
     "standalone server with all its data"
 )
 SUPERSEDED = (

@@ -317,7 +317,9 @@ class Dir(Driver):
         if not self.capabilities.quotas:
             raise DriverError(f"Cannot limit {volume}: {NO_PROJECT_QUOTAS}")
         if not await trio.to_thread.run_sync(project_quota.set_limit, self.path(volume), size) and size:
-            raise DriverError(f"Cannot limit {volume}: it was created without project quotas. Use a copy of it instead")
+            raise DriverError(
+                f"Cannot limit {volume}: it was created without project quotas. Copy it, and set the size on the copy"
+            )
 
     async def usage(self, volume: Volume) -> int | None:
         if not self.capabilities.quotas:

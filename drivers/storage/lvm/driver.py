@@ -98,7 +98,10 @@ class Lvm(BlockDriver, RecoverableDriver):
         await self._backing.require_not_taken_over()
         await self._backing.rename(self._thin_pool)
         if self._backing.is_reused and self._thin_pool and self._thin_pool != await self._group.thin_pool():
-            raise DriverError(f'The thin pool "{self._thin_pool}" is missing: lvm.vg.force_reuse forbids renames')
+            raise DriverError(
+                f'The thin pool "{self._thin_pool}" is missing, and with lvm.vg.force_reuse lxd-node does not rename '
+                "an existing thin pool. Set lvm.thinpool_name to the thin pool's present name"
+            )
         await self._group.activate(True)
 
     async def _detach(self) -> None:

@@ -78,10 +78,16 @@ async def find_thin_pool(group: VolumeGroup, config: Mapping[str, str], *, is_fr
     if not own and wanted in candidates:
         return str(wanted)
     if len(candidates) > 1:
-        raise DriverError("Cannot recover the pool: its volumes are not in exactly one thin pool. Move the others away")
+        raise DriverError(
+            "Cannot recover the pool: its volumes are not in exactly one thin pool. Move the other thin pools and "
+            "their volumes out of the volume group"
+        )
     thin_pool = next(iter(candidates), "")
     if bool(thin_pool) != is_thin:
-        raise DriverError(f"Cannot recover the pool: set lvm.use_thinpool={str(not is_thin).lower()}, as it had")
+        raise DriverError(
+            f"Cannot recover the pool: set lvm.use_thinpool={str(not is_thin).lower()}, which is the value that the "
+            "pool was created with"
+        )
     if wanted and wanted != thin_pool:
         raise DriverError(f'Cannot recover the pool: its thin pool is "{thin_pool}". Do not set lvm.thinpool_name')
     return thin_pool

@@ -274,11 +274,11 @@ class Zfs(RecoverableDriver):
             if foreign := await datasets.foreign_objects(path) + await datasets.foreign_settings(path):
                 raise RestoreRefused(
                     f"Cannot replace the files of {volume}: that deletes one of its snapshots, and with it "
-                    f'{", ".join(foreign)}. Remove that with the "zfs" command first'
+                    f'{", ".join(foreign)}, which lxd-node did not create. Remove that with the "zfs" command first'
                 )
         if size and (needed := await self._needed_size(snapshot, volume.config)) > size + quotas.OVERSHOOT:
             raise RestoreRefused(
-                f"Cannot replace the files of {volume}: the new ones need {needed} bytes, but its size is {size}. "
+                f"Cannot replace the files of {volume}: the new files need {needed} bytes, but its size is {size}. "
                 "Increase the size first"
             )
         if size and keeps_old and not self._uses_refquota(volume.config):

@@ -77,7 +77,7 @@ def vacancy(view: View, service: Service) -> Vacancy | None:
         message = f'leads to {name}, which has no IPv{ip_address(service.address).version} address on "{overlay}"'
         return Vacancy(message, f'Attach {name} to "{overlay}", or change the forward', is_total)
     if vacant:
-        remedy = 'Change the target to an address from "lxc network list-leases"'
+        remedy = 'Change the target to an address from "lxd-node network list-leases"'
         remedy += ", or set target_instance, which follows the instance" if targets else ""
         return Vacancy(f'leads to {vacant[0]}, which no NIC on "{overlay}" has', remedy, is_total)
     return None

@@ -73,8 +73,8 @@ def reserve(tx: Tx, network: str, address: str) -> None:
         raise Invalid(f"The listen address {address} is link-local or reserved. Choose another address")
     if any(member.address.rpartition(":")[0].strip("[]") == address for member in members(tx)):
         raise Invalid(
-            f"The listen address {address} belongs to a cluster member. On an overlay it moves between members, so "
-            "choose an unused address"
+            f"The listen address {address} belongs to a cluster member. Choose an unused address, because a fixed "
+            "address moves between members"
         )
     tx.put(HOLDINGS, address, replace(holding_of(tx, address), network=network, applied=0))
 

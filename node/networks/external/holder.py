@@ -47,7 +47,7 @@ from lxdnode.raft.node import RaftNode
 logger = structlog.get_logger(__name__)
 T = TypeVar("T")
 _REPORT = Subject("report the interfaces for fixed addresses", "", "")
-TASK = "external-addresses"
+TASK = "fixed-addresses"
 _TABLES = (HOLDINGS, REACH, FORWARDS, LOAD_BALANCERS, LEASES, SETTINGS, MEMBERS, MEMBER_SETTINGS, HEALTH)
 _INTERVAL = 2.0
 """Seconds between passes, which repair routes and notice heartbeats, and between probes. Both need an address."""

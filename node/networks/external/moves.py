@@ -52,8 +52,8 @@ def _why_unreleased(view: View, candidates: Candidates, address: str) -> str:
         return ""
     command = shell_command("lxd-node address move --force", address)
     return (
-        f"{name_of(view, holding.member)} does not respond, and may still answer for it. Start that member, or make "
-        f'sure that its host is off and run "{command}"'
+        f"{name_of(view, holding.member)} does not respond, and may still answer for the address. Start that member, "
+        f'or make sure that its host is off and run "{command}"'
     )
 
 

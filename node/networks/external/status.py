@@ -200,7 +200,11 @@ class Candidates:
         if not holding.member and is_paused(view):
             return _down("the old cluster may still hold it, because the disaster recovery is not confirmed")
         if not holding.member:
-            waiting = f"a removed member gets {holding.delay:.0f} seconds to give it up" if holding.delay else ""
+            waiting = (
+                f"the address was on a removed member, which gets {holding.delay:.0f} seconds to give it up"
+                if holding.delay
+                else ""
+            )
             return _down(stuck or waiting) if stuck or waiting else State("Moving", "a member is taking it")
         if failure := self._failure(address):
             return _down(f"{holder} {failure}, and {risk or 'another member will take over'}")

@@ -62,7 +62,7 @@ PARTS = {
         _LAB,
     ),
     "lab-networks": Part(
-        "VLANs, Open vSwitch, overlays and external addresses", "lab", "/networks/|openvswitch|test_nic_|sriov", _LAB
+        "VLANs, Open vSwitch, overlays and fixed addresses", "lab", "/networks/|openvswitch|test_nic_|sriov", _LAB
     ),
     "vm-kernel": Part("a virtual machine with KVM, kernel vsock and AppArmor", "lab", "vms/test_stock_kernel", _LAB),
     # Pre-copy needs a kernel that tracks dirty pages, so it is left to the lab.

@@ -222,7 +222,7 @@ def test_unhealthy_or_cancelled_update_is_rolled_back(web: Application) -> None:
     web.publish(Cmd=["httpd", "-f", "-h", "/tmp"])
     operation = web.begin_update()
     wait_health(web.api, web.name, "starting", "404")
-    with pytest.raises(ApiError, match="lxc operation delete"):
+    with pytest.raises(ApiError, match="lxd-node operation delete"):
         web.api.put(f"{web.url}/state", {"action": "stop"})
     web.api.delete(operation)
     within(120, "it is rolled back", lambda: "cancelled" in web.error())

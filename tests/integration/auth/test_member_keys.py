@@ -38,7 +38,7 @@ def test_joiner_with_duplicate_key_is_rejected(directory: Path, whose: str) -> N
         assert known is not None
         pair = _certified_again(known)
         two[2].put("/internal/certificate", {"certificate": pair.certificate, "key": pair.key})
-        with pytest.raises(AssertionError, match="needs its own key"):
+        with pytest.raises(AssertionError, match="with a key of its own"):
             two.join(two[2])
         assert len(two[1].get("/1.0/cluster/members")) == 1
     finally:

@@ -92,7 +92,7 @@ def test_member_votes_again_after_failed_removal(directory: Path, tmp_path: Path
 
         within(15, "all members are voters", lambda: len(voters()) == 3)
         third.kill()
-        with pytest.raises(ApiError, match="Remove it with force"):
+        with pytest.raises(ApiError, match="remove it with --force"):
             first.delete("/1.0/cluster/members/m3")
         assert {one["phase"] for one in first.get("/internal/cluster/status")["members"]} == {"member"}
         third.start().wait_ready()

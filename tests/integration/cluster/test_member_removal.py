@@ -132,13 +132,13 @@ def test_member_removed_while_offline_keeps_its_data(three: Cluster) -> None:
     three[1].command("cluster", "remove", "--force", "--yes", "m3")
     three[3].start()
     within(20, "m3 logs the data it keeps", lambda: "storage pool fast, not mounted" in three[3].output())
-    message = 'server was removed from its cluster but still holds data.* "lxd-node cluster leave", which converts it'
+    message = 'server was removed from its cluster but still holds data.* "lxd-node cluster leave", which makes this'
     with pytest.raises(ApiError, match=message):
         three[3].get("/internal/ready")
     with pytest.raises(ApiError, match=message):
         three[3].post("/1.0/containers", {"name": "more", "source": {"type": "none"}})
     assert b"no longer part of the cluster" in three[3].lxc("cluster", "list").stdout
-    assert '"lxd-node cluster leave", which converts it' in three[3].command("cluster", "list").stdout.decode()
+    assert '"lxd-node cluster leave", which makes this' in three[3].command("cluster", "list").stdout.decode()
     disks.with_name("away").rename(disks)
     three[3].command("cluster", "leave")
     three[3].wait_ready()

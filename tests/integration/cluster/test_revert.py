@@ -97,7 +97,10 @@ def test_revert_applies_to_running_container_on_other_member(cluster: Cluster, c
 
         first.patch(url, {"profiles": ["default"]})
         first.delete("/1.0/profiles/extra")
-        assert "a profile that it refers to no longer exists" in refusal(first, last_update(first, url))[1]
+        assert (
+            "the previous configuration refers to a profile that no longer exists"
+            in refusal(first, last_update(first, url))[1]
+        )
         first.patch(f"/1.0/images/{cluster_fingerprint}", {"properties": {"os": "other"}, "public": True})
         revert(cluster[3], last_update(first, f"/1.0/images/{cluster_fingerprint}"))
         image = first.get(f"/1.0/images/{cluster_fingerprint}")

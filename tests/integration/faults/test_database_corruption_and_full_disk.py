@@ -166,7 +166,7 @@ def check_recovery_advice(member: Daemon) -> None:
     member.start()
     assert member.process is not None
     assert member.process.wait(scaled_timeout(10)) != 0
-    assert "No other member has a copy: move it aside" in member.output()
+    assert "No other member has a copy. Move that directory aside" in member.output()
     (member.directory / "raft").rename(member.directory / "raft.aside")
     member.start().wait_ready()
 

@@ -231,7 +231,8 @@ def test_instance_leaves_its_full_pool_once(cluster: Cluster, writer: rows.Write
         within(180, "the handover", lambda: api.get(URL)["location"] == "m2")
         writer.wait_for_rows("m2")
         assert not writer.missing(api, NAME)
-        assert f"lxc config unset {NAME} volatile.left_full_pool" in finding_on(cluster[2], "left_full_pool")["remedy"]
+        remedy = finding_on(cluster[2], "left_full_pool")["remedy"]
+        assert f"lxd-node config unset {NAME} volatile.left_full_pool" in remedy
         wait_for_standby(api, "m3")
 
         with filled(cluster[2]):

@@ -100,10 +100,10 @@ def test_stale_member_leaves_host_unchanged_and_reports_it(three: Cluster, membe
     with unpersisted(three, member):
         member.put(URL, {**member.get(URL), "devices": {}})
     member.start().wait_ready_without_quorum()
-    within(20, "the member logs its stale database", lambda: "older than the host" in member.output())
+    within(20, "the member logs its stale database", lambda: "the database lacks changes" in member.output())
     member.kill()
     with alone(three, member):
-        with pytest.raises(ApiError, match="start the other members") as refused:
+        with pytest.raises(ApiError, match="Start the other members") as refused:
             member.put(f"{URL}/state", {"action": "stop", "force": True})
         mounts = Path(f"/proc/{pid}/mountinfo").read_text()
     assert refused.value.code == 503 and " /mnt/d " not in mounts

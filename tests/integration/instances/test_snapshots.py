@@ -189,7 +189,7 @@ def test_delete_protection_does_not_cover_snapshots(server: Daemon, name: str) -
 def test_snapshot_does_not_take_over_foreign_data(server: Daemon, name: str) -> None:
     foreign = folder(server, name) / "before"
     foreign.mkdir(parents=True)
-    with pytest.raises(ApiError, match="orphaned volume already exists for .*: move .*/before away$"):
+    with pytest.raises(ApiError, match="orphaned volume already exists for .*Move .*/before out of the pool"):
         server.post(f"/1.0/containers/{name}/snapshots", {"name": "before"})
     assert foreign.exists() and snapshots(server, name) == []
     assert server.get("/internal/cluster/status")["unknown"] == [str(foreign)]

@@ -523,7 +523,7 @@ def test_without_failover_a_dead_holder_needs_force_and_does_not_take_the_addres
     def moved(*options: str) -> str:
         return site.api.command("address", "move", PUBLIC[4], *options, check=False).stderr.decode()
 
-    within(30, "the move is refused", lambda: "may still answer for it" in moved())
+    within(30, "the move is refused", lambda: "may still answer for the address" in moved())
     within(30, "the move is forced", lambda: "Error" not in moved("--force", "--target", "m2"))
     holder.start().wait_ready()
     site.wait_answering(PUBLIC[6], "m3")

@@ -133,7 +133,7 @@ def test_invalid_fan_is_rejected_without_leftovers(cluster: Cluster, fan: None) 
     refuse("Only /16 or /24 underlays", bridge__mode="fan", fan__underlay_subnet="10.0.0.0/8")
     refuse(r"No address found in subnet 10\.1\.0\.0/16", bridge__mode="fan", fan__underlay_subnet="10.1.0.0/16")
     refuse("fan.type=ipip requires a kernel patch that only Ubuntu has", fan__type="ipip", **underlay)
-    taken = "has the same name, or the same port and ID, as another interface .* A fan cannot share port 8472"
+    taken = "has the same name, or the same port and ID, as another interface .* cannot both use port 8472"
     refuse(f"fan1-fan {taken}", fan__overlay_subnet="10.66.0.0/16", **underlay)
     tunnel = {"tunnel__t__protocol": "vxlan", "tunnel__t__interface": "eth0"}
     refuse(f"fan1-t {taken}", ipv4__address="none", ipv6__address="none", **tunnel)

@@ -124,7 +124,7 @@ def test_deleted_instance_returns_with_its_volume_and_privileged_devices(cluster
     assert plan.splitlines()[1:] == [
         "  Overwrite instance db of project default on m1, after taking a snapshot",
         "  Overwrite volume default/db-data of project default on m1, after taking a snapshot",
-        "    Warning: It is another volume than the one that was saved",
+        "    Warning: This is a different volume from the one in the backup, although it has the same name",
     ]
     assert answer(server, "n", "restore", "db", "--replace") == 130
     assert server.get("/1.0/instances/db/snapshots") == []
@@ -214,7 +214,7 @@ def test_group_is_restored_in_place_in_part_and_as_a_copy(cluster: Cluster, pool
     server.lxc("stop", "--force", second)
     server.lxc("init", "--empty", "joined", "--target", "m1")
     server.lxc("storage", "volume", "attach", pool, name, "joined", "/data")
-    assert "now serves joined" in refused(server, "restore", first, "--replace")
+    assert "is now used by joined" in refused(server, "restore", first, "--replace")
     server.lxc("delete", "joined")
     backup(server, "restore", first, "--replace")
     check_group(server, {first: first, second: second})
@@ -396,21 +396,21 @@ def test_files_go_into_a_new_object_of_the_same_name_only_on_request(cluster: Cl
     create("old")
     backup(server, "run", "reused")
     delete()
-    assert "Restore all of it first" in refused(server, "restore", "reused", "--file", "/data/note")
+    assert "Restore the whole instance first" in refused(server, "restore", "reused", "--file", "/data/note")
     backup(server, "restore", "reused")
     note.unlink()
     backup(server, "restore", "reused", "--file", "/data/note")
     assert note.read_text() == "old"
-    assert "another instance" not in backup(server, "restore", "reused", "--replace", "--dry-run")
+    assert "different instance" not in backup(server, "restore", "reused", "--replace", "--dry-run")
     delete()
 
     create("new")
-    assert "It is another instance" in backup(server, "restore", "reused", "--replace", "--dry-run")
+    assert "This is a different instance" in backup(server, "restore", "reused", "--replace", "--dry-run")
     for name, path in (("reused", "/data/note"), ("default/reused", "/note")):
         note.write_text("new")
         assert "anyway" in refused(server, "restore", name, "--file", path)
         assert note.read_text() == "new"
-        assert "It is another" in backup(server, "restore", name, "--file", path, "--name", "reused")
+        assert "This is a different" in backup(server, "restore", name, "--file", path, "--name", "reused")
         assert note.read_text() == "old"
     delete()
 
@@ -860,7 +860,7 @@ def test_restore_spares_the_volumes_of_other_instances(cluster: Cluster) -> None
     server.lxc("storage", "volume", "attach", "fast", "rows", "two", "/rows")
     precious = server.mounted / "storage-pools/fast/custom/default_rows/precious"
     precious.touch()
-    assert "now serves two" in refused(server, "restore", "one", "--replace")
+    assert "is now used by two" in refused(server, "restore", "one", "--replace")
     named: dict[str, object] = {"replace": True, "overwrite_volumes": ["fast/rows"]}
     with pytest.raises(ApiError, match="has changed since it was shown"):
         server.post(f"{BACKUPS}/{id}/restore", named | {"plan": agreed})
@@ -870,7 +870,7 @@ def test_restore_spares_the_volumes_of_other_instances(cluster: Cluster) -> None
     plan = server.post(f"{BACKUPS}/{id}/restore", named | {"no_snapshot": True})["metadata"]["plan"]
     assert [change["warnings"] for change in plan] == [
         ["Volume fast/copy-rows is detached, and keeps its data", "snapshots.schedule is unset"],
-        ["It is another volume than the one that was saved"],
+        ["This is a different volume from the one in the backup, although it has the same name"],
         [],
     ]
     assert not precious.exists()

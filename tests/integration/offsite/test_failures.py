@@ -235,7 +235,7 @@ def test_short_backup_overtakes_long_ones(server: Daemon, vault: Path) -> None:
     first = start_backup(server, "db")
     second = start_backup(server, "web")
     wait_for_progress(server, second, "% of ")
-    wait_for_progress(server, second, "to begin again")
+    wait_for_progress(server, second, "will then start again")
 
     backup(server, "run", "dns")
 

@@ -53,7 +53,7 @@ def test_file_api_is_charged_for_files_in_memory(server: Daemon) -> None:
 def test_file_api_does_not_fill_the_holes_of_a_ramfs(server: Daemon) -> None:
     lxc(server, "p", "exec c -- mount -t ramfs ramfs /mnt")
     lxc(server, "p", "exec c -- truncate -s 64M /mnt/sparse")
-    with pytest.raises(ApiError, match="Use lxc exec or SFTP"):
+    with pytest.raises(ApiError, match="Use lxd-node exec or SFTP"):
         server.get("/1.0/instances/c/files?path=/mnt/sparse&project=p")
 
 

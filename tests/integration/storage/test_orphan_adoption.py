@@ -80,7 +80,7 @@ def test_adopt_reports_name_conflict_with_existing_container(alone: Daemon, tmp_
     alone.lxc("storage", "create", "other", "dir")
     alone.lxc("init", alone.get("/1.0/images")[0].rpartition("/")[2], "twice", "--storage", "other")
     listed = out(alone, "adopt", "--dry-run")
-    assert "an instance twice already exists on member" in listed and "lxc rename twice NEW" in listed
+    assert "an instance twice already exists on member" in listed and "lxd-node rename twice NEW" in listed
     alone.lxc("rename", "twice", "newer")
     assert "1 done" in out(alone, "adopt", "--yes")
     alone.lxc("start", "twice")
@@ -114,7 +114,7 @@ def test_custom_volume_is_adopted_only_under_the_name_that_it_has_in_the_pool(al
         (custom / name / "file").write_text(name)
     done = alone.command("adopt", "--yes", check=False)
     output = (done.stdout + done.stderr).decode()
-    assert "rename it there to default_plain" in output
+    assert "Rename the volume in the pool to default_plain" in output
     assert "lxc project create lost" in output
     volumes = "/1.0/storage-pools/default/volumes/custom"
     assert alone.get(volumes) == [f"{volumes}/with_underscore"]

@@ -191,7 +191,7 @@ def test_container_volume_has_its_own_config(cluster: Cluster) -> None:
     cluster[3].put(volume, {"config": {"user.a": "b"}, "description": "d"})
     cluster[1].patch(volume, {"config": {"user.c": "d"}})
     for config, message in (
-        ({"size": "1GB"}, r"lxc config device set keyed root size="),
+        ({"size": "1GB"}, r"lxd-node config device set keyed root size="),
         ({"nonsense": "x"}, 'Invalid option for volume .* option "nonsense"'),
         ({"volatile.idmap.last": "[]"}, r"The \[volatile.idmap.last\] properties cannot be changed"),
     ):

@@ -73,7 +73,7 @@ def test_earlier_disk_follows_its_volume(view: View, saved: Devices, id: str, ex
 
 
 def test_earlier_disk_does_not_get_the_volume_of_another_instance(view: View) -> None:
-    with pytest.raises(Invalid, match="now serves another instance"):
+    with pytest.raises(Invalid, match="now belongs to a volume of another instance"):
         disks.reattached(view, expand(view, "shared"), {"e": disk("local", "data")["d"]}, {"e": "gone"})
 
 

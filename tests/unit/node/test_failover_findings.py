@@ -118,8 +118,8 @@ async def test_running_first_replication_is_no_finding(
 async def test_commands_name_the_instance_and_its_project(tx: Tx) -> None:
     tx.put(FAILURES, "id", Failure(reason="it has exited with status 7", restarts=3, restarted_by=1))
     [finding] = await check_instances(context_of(tx, 1))
-    assert '"lxc console db --show-log --project shop"' in finding.remedy
-    assert '"lxc stop db --project shop"' in finding.remedy
+    assert '"lxd-node console db --show-log --project shop"' in finding.remedy
+    assert '"lxd-node stop db --project shop"' in finding.remedy
     with pytest.raises(Invalid, match='"lxd-node failover force db --project shop"'):
         handover.plan(context_of(tx, 2, 1).require_daemon().node, "id", "", accepts_loss=False)
 

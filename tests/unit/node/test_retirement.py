@@ -144,7 +144,7 @@ async def test_volume_that_is_being_deleted_is_no_original(site: Site) -> None:
 async def test_proof_is_void_if_the_original_changes_its_member(site: Site) -> None:
     """Both members would otherwise delete their copy."""
     site.meanwhile = lambda tx: volumes_db.change_member(tx, "pool", "new", 3)
-    with pytest.raises(Unavailable, match="has moved"):
+    with pytest.raises(Unavailable, match="has just moved again"):
         await site.members[1].retirement.retire(["new"], lambda tx: None, "retire")
 
 

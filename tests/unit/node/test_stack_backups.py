@@ -148,7 +148,7 @@ def test_plan_says_which_protection_a_copy_keeps(failover: str, schedule: str, e
         (coverage.Subject("instance", "1", "default", "shop-db", 1, "", stack="shop"), '"lxd-node protect shop"'),
         (coverage.Subject("volume", "1", "default", "rows", 1, "", "fast"), "volume set fast rows backups.schedule="),
         (coverage.Subject("image", "1", "default", "1", 1, ""), "Ask an administrator"),
-        (coverage.Subject("instance", "1", "p", "db", 1, ""), "lxc project set p restricted.backups=allow"),
+        (coverage.Subject("instance", "1", "p", "db", 1, ""), "lxd-node project set p restricted.backups=allow"),
     ],
 )
 def test_tenant_is_not_advised_to_change_the_server(subject: coverage.Subject, advice: str) -> None:

@@ -18,7 +18,7 @@ const AREAS: Record<string, { checks: string[]; page?: string; passed?: string }
     page: "/pools",
     passed: "All pools work, and no disk is nearly full.",
   },
-  Failover: { checks: ["failover", "external-addresses"], page: "/cluster" },
+  Failover: { checks: ["failover", "fixed-addresses"], page: "/cluster" },
   Backups: { checks: ["backups"], page: "/backups?all=true" },
   Certificates: { checks: ["certificates", "acme"], page: "/certificates", passed: "No certificate expires soon." },
   [OTHER]: { checks: [], passed: "The checks of instances, networks, projects and hosts pass." },
