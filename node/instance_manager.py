@@ -195,7 +195,11 @@ class InstanceManager:
         ]
 
     def check_removable(self, view: View, number: int) -> None:
-        """Raise NodeError if a member that is about to be removed has instances, diverged data or a last copy."""
+        """Raise NodeError if removing a member would lose data.
+
+        That is the case if the member has instances, diverged data, or the last reachable copy of another member's
+        data.
+        """
         held = [instance for _, instance in view.all(INSTANCES) if instance.member == number]
         if held:
             noun = "containers" if all(instance.type == CONTAINER for instance in held) else "instances"
@@ -213,7 +217,10 @@ class InstanceManager:
         failover_db.remove_member(tx, number)
 
     async def keep_unknown(self, view: View) -> None:
-        """Keep crash recovery from deleting the volumes of instances that the incoming database `view` lacks."""
+        """Protect the volumes of instances that are missing from the new database `view`.
+
+        When `view` replaces the present database, crash recovery could otherwise delete those volumes.
+        """
         await drop_orphaned_intents(self._node.local_state, view)
 
     def schedule_maas_cleanup(self, before: View) -> None:

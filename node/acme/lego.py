@@ -1,4 +1,7 @@
-"""Order a certificate with the ACME client lego. lego's files are temporary, since any member may order next time."""
+"""Order a certificate with the external ACME client `lego`.
+
+lego works in a temporary directory and keeps no files, because another member may place the next order.
+"""
 
 import os
 import re

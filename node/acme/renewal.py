@@ -61,7 +61,10 @@ class Acme:
         )
 
     async def follow(self, order: OpenOrder) -> str:
-        """Start or stop answering challenges. Return why this member cannot listen for them, or ""."""
+        """Start or stop answering ACME challenges, as the leader requests.
+
+        Returns why this member cannot listen for the challenges, or "" if it can.
+        """
         if order.thumbprint:
             return await self.responder.open(order.thumbprint, order.address)
         self.responder.close()

@@ -47,7 +47,7 @@ _RECOVERY_CODES = 10
 
 
 def author_of(id: str) -> str:
-    """Return the `Caller.author` of the account with an ID."""
+    """Return the string that identifies the account `id` in the history and other records (its `Caller.author`)."""
     return f"{IdentityKind.PASSWORD}:{id}"
 
 
@@ -77,7 +77,7 @@ def invite(tx: Tx, id: str, secret: str, inviter: Caller) -> Invitation:
 
 
 def invitation_of(view: View, token: str) -> Invitation | None:
-    """Return the unused and unexpired invitation that has a token, or None."""
+    """Return the invitation that `token` belongs to, or None if there is none or it has been used or has expired."""
     invitation = (view.get(CREDENTIALS, logins.id_of(token)) or Credentials()).invitation
     is_valid = invitation is not None and hmac.compare_digest(invitation.secret_hash, logins.hash_of(token))
     return invitation if invitation and is_valid and invitation.expires_at > time.time() else None
@@ -112,7 +112,10 @@ def _encode(password: str) -> bytes:
 
 
 def hash_password(password: str) -> str:
-    """Return the Argon2id hash of a password in PHC format, with the second parameters of RFC 9106 in one thread."""
+    """Return the Argon2id hash of a password in PHC format.
+
+    The hash uses the second recommended parameter set of RFC 9106, with a single thread.
+    """
     argon2 = Argon2id(salt=os.urandom(16), length=32, iterations=3, lanes=1, memory_cost=64 * 1024)
     return argon2.derive_phc_encoded(_encode(password))
 
@@ -184,7 +187,10 @@ def use_code(credentials: Credentials, code: str, now: float) -> Credentials | N
 
 
 def count_wrong_code(tx: Tx, id: str, code: str) -> None:
-    """Count a code that `use_code` has refused, unless it is a right code that was entered twice."""
+    """Count a wrong second-factor code against an account, so that repeated guesses raise a warning.
+
+    A correct code that was refused only because it had already been used is not counted.
+    """
     credentials = tx.get(CREDENTIALS, id)
     if credentials is None or not credentials.totp_key or credentials.wrong_codes >= SUSPICIOUS_WRONG_CODES:
         return

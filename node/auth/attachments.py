@@ -75,7 +75,7 @@ def check_shared_alias(tx: Tx, project: str, alias: str, owners: Iterable[str]) 
 def check_chosen_uuid(tx: Tx) -> None:
     """Raise Forbidden if the client is restricted, because such a client may not choose an instance's UUID.
 
-    The UUID decides which instance takes the place of a deleted instance.
+    A new instance with the UUID of a deleted instance inherits the deleted instance's fixed addresses.
     """
     if origin.get().account is not None and not tx.is_mandatory:
         raise Forbidden("not authorized: only an administrator can choose a volatile.uuid. Leave that key as it is")

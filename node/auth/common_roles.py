@@ -44,7 +44,10 @@ class Holder(NamedTuple):
 
 
 class Grant(NamedTuple):
-    """A role that someone has. `group` names the group that gives the role, or is "" if `revoke` can end the role."""
+    """A role that a user or a group of the identity provider has.
+
+    `group` names the group that gives the role. It is "" if the role was granted directly, so that `revoke` can end it.
+    """
 
     holder: Holder
     role: str
@@ -53,7 +56,9 @@ class Grant(NamedTuple):
 
 
 def find_holder(view: View, identity: str, provider_group: str) -> Holder:
-    """Return the identity METHOD/NAME_OR_ID, or the provider's group, which need not be mapped yet.
+    """Look up who is to gain or lose a role: the identity METHOD/NAME_OR_ID, or a group of the identity provider.
+
+    The provider's group need not be mapped to a local group yet.
 
     Raises:
         Invalid: Both or neither are given, or the name is invalid or ambiguous.
@@ -73,7 +78,7 @@ def _holder_of(entry: directory.KnownIdentity) -> Holder:
 
 
 def list_holders(view: View) -> Iterator[Holder]:
-    """Yield all identities, and the provider's groups that are mapped."""
+    """Yield everyone who can have roles: all identities, and the identity provider's groups that are mapped."""
     yield from map(_holder_of, directory.list_all(view))
     yield from (Holder(name, mapping.groups) for name, mapping in view.all(PROVIDER_GROUPS))
 

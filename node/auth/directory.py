@@ -44,7 +44,7 @@ class KnownIdentity(NamedTuple):
 
     @property
     def identity(self) -> Identity:
-        """The identity as which the client is authenticated."""
+        """The `Identity` that a request gets when this client authenticates."""
         return Identity(METHODS[self.method], self.id)
 
     @property
@@ -57,7 +57,7 @@ class KnownIdentity(NamedTuple):
 
     @property
     def author(self) -> str:
-        """The client's `Caller.author`."""
+        """The string that identifies this client in the history and other records (its `Caller.author`)."""
         return f"{self.identity.kind}:{self.id}"
 
 

@@ -64,7 +64,7 @@ class Downloads:
         return link
 
     def use(self, id: str, secret: str, peer: Peer) -> Download | None:
-        """Return a link and invalidate it, or return None if it is not valid on the connection of `peer`."""
+        """Use up a download link and return it. Return None if the link is not valid for the client `peer`."""
         link = self._links.get(id)
         if link is None or link.is_used or link.deadline <= trio.current_time():
             return None

@@ -15,7 +15,7 @@ ADMIN_ROLE = "admin"
 
 
 class Definition(NamedTuple):
-    """The meaning of an entitlement's name."""
+    """The actions that a named entitlement allows, and its description for the manual."""
 
     description: str
     actions: Entitlements
@@ -116,11 +116,11 @@ _SERVER = {
 }
 
 ENTITLEMENTS = {SERVER: _SERVER, PROJECT: _PROJECT, INSTANCE: _INSTANCE}
-"""The definitions by entity type and name."""
+"""The definitions of all entitlements, by entity type and then by the entitlement's name."""
 
 
 def operator_of(projects: frozenset[str], others: Grants = NO_ACCESS) -> Grants:
-    """Return the grants of a certificate that is restricted to `projects`, added to the grants `others`."""
+    """Return the access rights of a certificate that is restricted to `projects`, combined with the rights `others`."""
     if others.is_admin or (others.is_restricted and not projects):
         return others
     added = {name: others.in_projects.get(name, NOTHING) | _PROJECT["operator"].actions for name in projects}
@@ -128,7 +128,10 @@ def operator_of(projects: frozenset[str], others: Grants = NO_ACCESS) -> Grants:
 
 
 def has(grants: Grants, entity_type: str, name: str, project: str = "", instance: str = "") -> bool:
-    """Return whether grants allow all actions of an entitlement on the server, a project, or an instance by ID."""
+    """Return whether `grants` allow all actions of the entitlement `name` on the server, a project or an instance.
+
+    `instance` is the ID of the instance.
+    """
     if name == ADMIN_ROLE:
         return grants.is_admin
     return all(grants.allows(action, project, instance) for action in ENTITLEMENTS[entity_type][name].actions)

@@ -106,7 +106,7 @@ _NEEDED_TO_SEE = {
 
 
 def instance_in(url: str) -> str:
-    """Return the name of the instance that an API URL is at or below, or ""."""
+    """Return the name of the instance in an API URL such as `/1.0/instances/NAME/snapshots`, or "" if it has none."""
     match = _INSTANCE_URL.match(url)
     return unquote(match[1]) if match else ""
 
@@ -142,7 +142,10 @@ class Grants:
 
     @cached_property
     def projects(self) -> frozenset[str]:
-        """The projects that the grants name, directly or through an instance. `on_server` may cover others too."""
+        """The projects in which the identity has rights on the project itself or on one of its instances.
+
+        Server-wide rights (`on_server`) may give access to further projects.
+        """
         return frozenset(self.in_projects) | {held.project for held in self.on_instances.values()}
 
     @cached_property
@@ -205,7 +208,7 @@ class Grants:
         )
 
     def within(self, projects: frozenset[str]) -> "Grants":
-        """Return a restricted client's grants without those that name other projects."""
+        """Return a restricted client's access rights without the rights on any project outside of `projects`."""
         if self.projects <= projects:
             return self
         return replace(

@@ -92,7 +92,10 @@ def drop_orphaned_permissions(tx: Tx) -> None:
 
 
 def check_foreign_name(name: str) -> None:
-    """Check the name of an identity or a provider's group. It may have slashes, as Keycloak's "/team/admins" does."""
+    """Validate the name of an identity, or of a group of the identity provider.
+
+    Such a name may contain slashes, as Keycloak's "/team/admins" does.
+    """
     if not _FOREIGN_NAME.fullmatch(name):
         raise Invalid(f'Invalid name {name!r}: use 1 to 255 printable characters, other than "." and ".."')
 
@@ -132,7 +135,7 @@ def effective_groups(view: View, identity: IdentityRecord) -> dict[str, Group]:
 
 
 def permission_grants(view: View, permissions: Iterable[GroupPermission]) -> Grants:
-    """Return what some permissions allow together."""
+    """Combine a list of group permissions into the `Grants` against which requests are authorized."""
     on_server = NOTHING
     in_projects: dict[str, Entitlements] = {}
     on_instances: dict[str, InstanceGrant] = {}

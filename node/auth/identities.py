@@ -50,9 +50,10 @@ def is_email_trusted(view: View, record: IdentityRecord) -> bool:
 
 
 def login_change(view: View, user: User) -> IdentityRecord | None:
-    """Return a user's record as a verified token would leave it, or None if nothing needs to be written.
+    """Return the updated database record of a user who has presented a verified token, or None if nothing changes.
 
-    A token that is older than the recorded one changes nothing, so that it cannot bring back a group.
+    A token that is older than the recorded token changes nothing, so that it cannot restore a group that the user has
+    lost.
     """
     old = view.get(IDENTITIES, user.id, OIDC)
     if old and (old.blocked or user.issued_at < old.issued_at):

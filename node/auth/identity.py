@@ -31,7 +31,10 @@ class Peer(msgspec.Struct, frozen=True, kw_only=True):
     certificate: bytes = b""
     fingerprint: str = ""
     signed: bool = True
-    """False in PKI mode if the CA did not sign the certificate or has revoked it. It is then never trusted."""
+    """False if the server has a CA (PKI mode) that did not sign the peer's certificate, or has revoked it.
+
+    Such a peer is never trusted.
+    """
     metrics_only: bool = False
     """Whether the client connected to `core.metrics_address`, where it is never trusted."""
     uid: int = -1
@@ -125,7 +128,7 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def uses_bearer(self) -> bool:
-        """Whether a session or an OIDC token has authenticated this request, rather than its connection."""
+        """Whether the request was authenticated by a browser session or an OIDC token, and not by its connection."""
         return bool(self.session or self.expires_at)
 
     @property
@@ -144,7 +147,10 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
         return self.identity.name if self.identity and self.identity.kind is IdentityKind.CERTIFICATE else ""
 
     def account(self, *, is_essential: bool = False) -> Account | None:
-        """Return the `budgets.Account` that the caller's resource usage counts against, or None if unrestricted."""
+        """Return the `budgets.Account` that limits how much memory and history the caller may use.
+
+        Returns None for a caller that is not restricted, and so has no such limits.
+        """
         return Account(self.grants.projects, is_essential, self.grants.groups) if self.is_restricted else None
 
     def may_view(self, project: str) -> bool:

@@ -53,7 +53,7 @@ def id_of(secret: str) -> str:
 
 
 def is_local(id: str) -> bool:
-    """Return whether an ID belongs to a local login, which only one daemon knows."""
+    """Return whether a login ID belongs to a login that was made without quorum, and is kept in one daemon's memory."""
     return id.startswith(_LOCAL)
 
 
@@ -63,7 +63,7 @@ def hash_of(secret: str) -> str:
 
 
 def unexpired(login: Login | None) -> Login | None:
-    """Return a login unless it has expired."""
+    """Return `login` if it is still valid, or None if it is None or has expired."""
     return login if login is not None and login.expires_at > time.time() else None
 
 
@@ -75,7 +75,7 @@ def _is_usable(login: Login) -> bool:
 
 
 def renewable(view: View, secret: str) -> Login:
-    """Return the session with a secret if it can be renewed at the identity provider, or raise Forbidden."""
+    """Return the OIDC session that `secret` belongs to. Raises Forbidden if the session can no longer be renewed."""
     login = view.get(LOGINS, id_of(secret))
     if login and login.refresh_token and _is_usable(login) and hmac.compare_digest(login.secret_hash, hash_of(secret)):
         return login
@@ -89,7 +89,7 @@ def idle_deadline(view: View) -> float:
 
 
 def new_session(view: View, author: str, secret: str, session_until: float, address: str) -> Login:
-    """Return the record of a session that begins without a link."""
+    """Return the record of a browser session that begins with a password or single sign-on, not with a link."""
     return Login(
         author,
         hash_of(secret),
@@ -147,7 +147,10 @@ class BrowserLogins:
         return None if idle_at <= time.time() else msgspec.structs.replace(login, idle_at=idle_at)
 
     def note_activity(self, view: View, id: str) -> bool:
-        """Postpone a session's idle timeout on this member. Return whether `record_activity` is due as well."""
+        """Postpone a session's idle timeout in this member's memory, because its user has been active.
+
+        Returns whether the caller should also write the activity to the database with `record_activity`.
+        """
         known = self.all(view)
         deadline = idle_deadline(view)
         self._idle_at = {other: at for other, at in self._idle_at.items() if other in known}
@@ -172,7 +175,7 @@ class BrowserLogins:
         return {id: login for id, login in active if login and _is_usable(login)}
 
     def add_expiry(self, expires_at: float) -> None:
-        """Include a `Caller.expires_at` in `seconds_to_next_expiry`."""
+        """Register the Unix time at which an OIDC user's access ends, so that `seconds_to_next_expiry` considers it."""
         if expires_at and expires_at not in self._expiries:
             self._expiries.add(expires_at)
             self._notify()
@@ -185,18 +188,21 @@ class BrowserLogins:
         return min((*self._expiries, *of_logins), default=math.inf) - now
 
     def create_local(self, caller: Caller, session_until: float) -> tuple[str, Login]:
-        """Create a local login link, and return its token and its record."""
+        """Create a login link that is kept only in this daemon's memory, and so works without quorum.
+
+        Returns the link's token and its record.
+        """
         token = new_secret(_LOCAL + secrets.token_hex(8))
         self._set(id_of(token), login := _link(caller, token, session_until))
         return token, login
 
     def redeem_local(self, view: View, token: str, secret: str) -> Login:
-        """Replace a local link's token with a session's secret, or raise Forbidden."""
+        """Exchange the token of an in-memory login link for a session with `secret`, or raise Forbidden."""
         self._set(id_of(token), login := _redeemed(view, self._local.get(id_of(token)), token, secret))
         return login
 
     def revoke_local(self, caller: Caller, id: str) -> None:
-        """Delete a local login that a caller may see, or raise NotFound."""
+        """Delete a login from this daemon's memory. Raises NotFound if there is none that the caller may see."""
         _check_visible(self._local.get(id), caller)
         self._set(id, None)
 
@@ -249,7 +255,7 @@ def _prune(tx: Tx, author: str) -> dict[str, Login]:
 
 
 def redeem(tx: Tx, token: str, secret: str) -> Login:
-    """Replace a link's token with a session's secret, or raise Forbidden."""
+    """Exchange the token of a login link for a browser session with `secret`, or raise Forbidden."""
     tx.put(LOGINS, id_of(token), login := _redeemed(tx, tx.get(LOGINS, id_of(token)), token, secret))
     tx.event("login-redeemed", lifecycle_events.url("logins", id_of(token)))
     return login

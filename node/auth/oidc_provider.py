@@ -131,7 +131,10 @@ class Provider:
         )
 
     async def user(self, claims: Mapping[str, Any], access_token: str) -> User:
-        """Return the user of verified claims. The userinfo endpoint is asked for missing email claims or groups."""
+        """Return the user whom a token's verified claims describe.
+
+        If the claims lack the email address or the groups, the provider's userinfo endpoint is asked for them.
+        """
         groups_claim = self.settings.groups_claim
         lacks_groups = bool(groups_claim) and groups_claim not in claims
         lacks_email = "email" not in claims or "email_verified" not in claims
@@ -174,7 +177,7 @@ class Provider:
         return claims if claims.get("sub") == subject else {}
 
     async def request_tokens(self, **form: str) -> Tokens:
-        """Send a grant to the token endpoint as the web UI's client.
+        """Exchange an authorization code or a refresh token, given in `form`, for tokens at the identity provider.
 
         Raises:
             Forbidden: The code or the refresh token is invalid, or its user has been removed.

@@ -37,7 +37,11 @@ _DEFAULT_LIFETIME = 3600
 
 
 class Authorization(msgspec.Struct):
-    """The start of a login. The page keeps `verifier`, goes to `url`, and accepts only a return that has `state`."""
+    """What the web UI needs to start a single sign-on.
+
+    The page stores the PKCE `verifier`, and sends the browser to the provider's `url`. When the browser returns, the
+    page accepts the result only if it carries the same `state`.
+    """
 
     url: str
     state: str

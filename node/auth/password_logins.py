@@ -51,7 +51,10 @@ class Attempt(NamedTuple):
 
     @property
     def sources(self) -> list[str]:
-        """The attempt's entries in `Credentials.sources`, the most specific first."""
+        """Where the attempt comes from (its browser and its network), the most specific first.
+
+        These are compared with `Credentials.sources`, the places from which the account has logged in before.
+        """
         return [logins.hash_of(self.browser), self.source] if self.browser else [self.source]
 
 

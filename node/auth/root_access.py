@@ -56,7 +56,7 @@ def amounts_to_root(view: View, grants: Grants) -> bool:
 
 
 def openings(view: View, grants: Grants) -> Iterator[Opening]:
-    """Yield the projects in which a role from `grants` lets its holder become root, although it looks harmless."""
+    """Yield the projects in which the rights `grants` look harmless, but let a user become root on the members."""
     configured = {name for name, held in grants.in_projects.items() if held & _CONFIGURING}
     configured |= {held.project for held in grants.on_instances.values() if Entitlement.EDIT in held.entitlements}
     if Entitlement.EDIT_PROFILES in grants.in_projects.get(DEFAULT_PROJECT, NOTHING):

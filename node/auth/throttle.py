@@ -16,7 +16,11 @@ _MAX_COUNTERS = 100_000
 
 
 class Rule(NamedTuple):
-    """A rate limit for failures. After `free` failures, each doubles the wait, from 1 up to `longest` seconds."""
+    """A rate limit for failed logins.
+
+    The first `free` failures cause no wait. Each further failure doubles the wait, from 1 second up to `longest`
+    seconds.
+    """
 
     name: str
     free: int

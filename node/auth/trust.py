@@ -146,7 +146,7 @@ class CandidLogins:
 
 
 class Authenticator:
-    """Authenticates connections against the local database, without waiting for a read barrier."""
+    """Authenticates API requests against this member's copy of the database, without asking the leader."""
 
     def __init__(self, store: Store, settings: Settings, logins: CandidLogins, *, has_ca: bool) -> None:
         """`has_ca` says whether the server is in PKI mode, without which `Peer.signed` is always true."""
@@ -204,7 +204,9 @@ class Authenticator:
         return Caller(peer=peer, identity=identity, grants=granted, member=member, origin=origin, session=session)
 
     def forwarded_grants(self, identity: Identity | None, projects: frozenset[str] | None) -> Grants:
-        """Return the grants of a forwarded request's client, which `is_still_trusted` must then confirm.
+        """Return the access rights of a client whose request another member has forwarded to this member.
+
+        The caller must then confirm with `is_still_trusted` that the client has not been revoked.
 
         Args:
             projects: The projects to which the forwarding member confines the client, or None if it names none.
@@ -255,7 +257,7 @@ class Authenticator:
         return is_known and is_valid(peer) and _is_origin_allowed(headers.get("origin"), view)
 
     def metrics_grants(self, peer: Peer) -> Grants:
-        """Return the grants that select the metrics for an otherwise untrusted client that may read any."""
+        """Return the access rights that decide which metrics a client sees, if it is trusted only to read metrics."""
         is_open = not self._settings.flag(METRICS_AUTHENTICATION)
         view = self._store.view()
         projects = None if is_open else metrics_projects(view, _certificate_grants(view, peer.fingerprint))
@@ -405,7 +407,10 @@ def _certificate_grants(view: View, fingerprint: str) -> Grants:
 
 
 def metrics_projects(view: View, granted: Grants) -> frozenset[str] | None:
-    """Return the projects whose metrics some grants allow to read, or None for all metrics, including the member's."""
+    """Return the projects whose metrics a client with the rights `granted` may read.
+
+    Returns None if the client may read all metrics, including those of the member itself.
+    """
     if granted.allows(Entitlement.VIEW_SERVER_METRICS):
         return None
     return frozenset(name for name in project_names(view) if granted.allows(Entitlement.VIEW_METRICS, name))
@@ -454,7 +459,7 @@ def _is_caller_revoked(caller: Caller, view: View) -> bool:
 
 
 def is_revoked(view: View, identity: Identity | None, held: Grants) -> bool:
-    """Return whether an identity is no longer trusted, or has lost any of the access `held`."""
+    """Return whether an identity is no longer trusted, or has lost any of its earlier access rights `held`."""
     current = grants(view, identity)
     return current is None or not current.covers(held, view)
 

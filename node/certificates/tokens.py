@@ -102,10 +102,11 @@ def revoke_with_logins(tx: Tx, issuer: str) -> None:
 
 
 def revoke_of_suspended_accounts(tx: Tx) -> None:
-    """Delete the tokens and logins of the accounts that lack a required second factor, before `tx` can revive them.
+    """Delete the tokens and logins of accounts that are locked out because they lack a required second factor.
 
-    Such an account lost its access when it was promoted, a restriction was lifted, or a setting became stricter. From
-    then on, its user could not even log out.
+    An account is locked out when it is promoted, a project's restriction is lifted, or a setting becomes stricter. From
+    then on, its user cannot even log out. The old logins must therefore be deleted before `tx` can give the account its
+    access back.
     """
     tables = (IDENTITIES.name, GROUPS.name, PROJECTS.name, SETTINGS.name)
     if not any(table in tables for table, _group, _id in tx.written_keys):

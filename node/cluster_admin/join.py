@@ -110,7 +110,10 @@ class Join:
         self._sessions.delete_inactive()
 
     def number_of(self, fingerprint: str) -> int:
-        """Return the ID of the member with this key fingerprint, or 0. This works before the database has arrived."""
+        """Return the ID of the cluster member with this key fingerprint, or 0 if there is none.
+
+        This works even before the joining server has received the cluster's database.
+        """
         known = self._accepted.members if self._accepted else []
         return next((resource.number for resource in known if fingerprint in resource.keys), 0)
 

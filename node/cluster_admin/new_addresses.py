@@ -78,9 +78,9 @@ async def set_addresses(node: Node, endpoints: Endpoints, given: Mapping[str, st
 
 
 async def _unfit_external_addresses(node: Node, addresses: Mapping[str, str]) -> list[str]:
-    """Return a note for each external address that a member now has, or that is in none of this host's subnets."""
+    """Return a note for each fixed address that a member now has, or that is in none of this host's subnets."""
     view = node.store.view()
-    if is_witness(view, node.member):  # A witness holds no external address, and may be at another site.
+    if is_witness(view, node.member):  # A witness holds no fixed address, and may be at another site.
         return []
     owners = {address.rpartition(":")[0].strip("[]"): name for name, address in addresses.items()}
 

@@ -123,7 +123,10 @@ class Orphans:
             return await self._for_each(volumes, take)
 
     async def open_diverged(self, project: str, name: str, requestor: str) -> None:
-        """Turn this member's diverged data, in place, into stopped instances with their snapshots and volumes.
+        """Turn diverged data on this member into stopped instances, so that a user can read its files.
+
+        Diverged data is the copy that a failover has left on the old member. The data is not copied, and its snapshots
+        and volumes are included.
 
         Raises:
             NodeError: The data cannot be read, a name is taken, or the project does not allow the instances. Nothing

@@ -73,7 +73,10 @@ class RaftSession:
 KEPT_PREFIX = "raft.before-epoch-"
 """Directory name prefix of a database that a recovery replaced. The suffix is at least the new epoch's number."""
 STALE_MARKER = "older-than-host"
-"""Name of an empty marker file in a database that was older than the host's state when it was replaced."""
+"""Name of an empty file that marks a replaced database as outdated.
+
+Such a database lacked changes that the member had already applied to its instances and volumes.
+"""
 
 
 def kept_databases(directory: Path) -> dict[int, Path]:
@@ -174,7 +177,7 @@ class RaftSupervisor:
             raise
 
     def mark_stale(self) -> None:
-        """Mark the current database as older than this host's state, before it is replaced and set aside."""
+        """Mark the current database as outdated before it is replaced: it lacks changes that this host has applied."""
         (self._store / STALE_MARKER).touch(0o600)
         sync_directory(self._store)
 

@@ -115,12 +115,12 @@ class Recovery:
         return RaftPosition(self._node.log.identity.epoch, position.term, position.index, leader, self._recovering)
 
     def reject_non_member(self, fingerprint: str) -> NoReturn:
-        """Reject a recovery query from a server whose key does not belong to a current member.
+        """Raise the error for a server that asks about a recovery, but whose key belongs to no current member.
 
         Raises:
             Forbidden: The cluster is continuing without that server.
-            NotFound: The server is merely unknown here. It may have joined while this one was offline, and then has a
-                newer log.
+            NotFound: The server is merely unknown here. It may have joined while this member was offline, and then has
+                a newer log.
         """
         if not fingerprint or self._node.trust.former_member_of(fingerprint) or self.raft_position().leader:
             raise Forbidden

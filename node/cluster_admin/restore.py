@@ -1,4 +1,7 @@
-"""Fit the records of a database backup to the server on which it is restored (node/DESIGN.md, "Restoring a backup")."""
+"""Adapt the records of a database backup to the server on which the backup is restored.
+
+See node/DESIGN.md, "Restoring a backup".
+"""
 
 import socket
 from contextlib import suppress

@@ -168,7 +168,7 @@ def _is_changeable(name: str) -> bool:
 
 
 def is_in_state_directory(pool: Pool) -> bool:
-    """Return whether all members have a pool in its default loop file or directory."""
+    """Return whether a pool is stored in its default loop file or directory, in the state directory, on all members."""
     defaults = (f"/{base.FILES}/{pool.name}.img", f"/{base.POOLS}/{pool.name}")
     sources = filter(None, (part.config.get("source") for part in pool.parts.values()))
     return not registry.find(pool.driver).is_shared and all(source.endswith(defaults) for source in sources)

@@ -13,7 +13,10 @@ from lxdnode.node.settings.settings import value_of
 
 
 def check_access(context: Context) -> Iterator[Finding]:
-    """Check for stolen passwords, groups that allow more than they seem to, and mappings without effect. Blocks."""
+    """Check for possibly stolen passwords, groups whose members can become root, and ignored provider groups.
+
+    This call blocks.
+    """
     view = context.view
     for account in directory.list_all(view, PASSWORD):
         credentials = view.get(CREDENTIALS, account.id)

@@ -36,7 +36,10 @@ async def check_backups(context: Context) -> list[Finding]:
 
 
 def findings_for(view: View, target: str, type: FindingType, affected: Sequence[Coverage]) -> list[Finding]:
-    """Return the findings for the objects that have the same problem on a target, or that lack a target."""
+    """Return the findings for instances and volumes whose backups to one target have the same problem.
+
+    This also covers objects that have a backup schedule but no backup target.
+    """
     objects = list({_label(type, coverage): coverage for coverage in affected}.values())
     # Each object is notified by itself, but a target that is down must not cause thousands of warnings.
     separate = objects[:_MAX_NAMED] if target else []

@@ -92,7 +92,10 @@ CHECKS: dict[str, Check] = {
 }
 """All checks by name. Each has a section in doc/troubleshooting.md."""
 FROM_MEMORY = frozenset({"members", "failover", "instances", "fixed-addresses"})
-"""The checks that report what is down. They never wait, so they are always run instead of using an earlier result."""
+"""The names of the checks that report outages and read only from memory.
+
+They are quick, so a status request always runs them instead of using an earlier result.
+"""
 _FOR_CONTAINERS = frozenset({"lxcfs", "subordinate-ids", "programs", "kernel-features", "kernel-limits"})
 
 

@@ -81,7 +81,8 @@ async def check_members(context: Context) -> list[Finding]:
 def offline_members(node: Node, view: View, current: Sequence[Incident]) -> list[Finding]:
     """Return a finding for each offline member.
 
-    The finding's message is the `Incident.story` of that member, so that notifications contain the story.
+    The finding's message summarizes what the failure has done to the services (`Incident.story`), so that notifications
+    contain that summary.
     """
     away = (incident for incident in current if incident.phase != "returned")
     return [_offline(node, view, name, incident) for incident in away for name in incident.members]

@@ -1,4 +1,4 @@
-"""Diagnostic checks of failover: the lease, the replicas, and work that keeps failing."""
+"""Diagnostic checks of failover: contact with the quorum, the state of replicas, and failovers that are stuck."""
 
 import time
 from collections import defaultdict

@@ -127,7 +127,10 @@ class RunningDaemon:
 
 @dataclass(frozen=True)
 class Context:
-    """The member to check. Without a daemon, `view` is the database as read from disk."""
+    """The input of a diagnostic check: the member to check, and its database.
+
+    If the daemon is not running, `view` is the database as read from disk.
+    """
 
     directory: Path
     view: View

@@ -118,7 +118,7 @@ def _unshare(*namespaces: str) -> str:
 
 
 def check_limits(context: Context) -> Iterator[Finding]:
-    """Check that the kernel limits which containers share leave room for more."""
+    """Check that the kernel limits which all containers share leave room to start another container."""
     usage = {limit: (_sysctl(counter), _sysctl(limit)) for limit, counter in _COUNTERS.items()} | _key_usage()
     for name, (used, limit) in usage.items():
         if used and used >= _NEARLY_EXHAUSTED * limit:

@@ -102,7 +102,7 @@ class Absence:
     has_diverged_data: bool = False
 
     def explains(self, failover: PastFailover) -> bool:
-        """Return whether a failover from the member is a part of this absence, and not of an earlier one."""
+        """Return whether a failover was caused by this outage of the member, and not by an earlier outage."""
         is_handover = self.is_planned and not failover.failed_at
         return failover.at > self.since - (_SHUTDOWN if is_handover else 0)
 
@@ -122,7 +122,10 @@ class Facts:
 
 
 def tell(facts: Facts) -> list[Incident]:
-    """Return an incident for each absent member. Without a quorum, all absent members share one incident."""
+    """Turn the facts about offline members into incidents, one for each member.
+
+    Without a quorum, all offline members share one incident.
+    """
     away = [absence for absence in facts.absences if not absence.is_back]
     if facts.without_quorum and away:
         return [_lost_quorum(facts, away), *(_of_member(absence) for absence in facts.absences if absence.is_back)]

@@ -140,7 +140,10 @@ def _alias_problems(view: View, id: str) -> Iterator[tuple[FindingType, str]]:
 
 
 def task(node: Node) -> Task:
-    """Return the background task that updates the warnings, and so notifies, when the findings for instances change."""
+    """Return the background task that reruns the checks when an instance fails or recovers.
+
+    The checks update the warnings, which in turn causes notifications.
+    """
     known: list[Finding] = []
 
     async def compare() -> None:

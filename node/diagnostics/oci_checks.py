@@ -15,7 +15,10 @@ from lxdnode.node.records.projects import project_names
 
 
 def check_applications(context: Context) -> Iterator[Finding]:
-    """Check that this member can start applications if the cluster has any, since they may move here."""
+    """Check that this member can start application containers.
+
+    The check applies if the cluster has any, because they may move to this member.
+    """
     try:
         find_busybox()
     except DriverError:
@@ -25,7 +28,10 @@ def check_applications(context: Context) -> Iterator[Finding]:
 
 
 def check_oci_images(context: Context) -> Iterator[Finding]:
-    """Check that this member can pull images if the cluster uses registries. Any member can become the leader."""
+    """Check that this member has the programs to pull OCI images, if the cluster uses registries.
+
+    Every member needs the programs, because any member can become the leader.
+    """
     if not (missing := missing_programs()):
         return
     view = context.view

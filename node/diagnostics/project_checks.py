@@ -24,7 +24,10 @@ from lxdnode.node.store.tables import View
 
 
 def check_limits(context: Context) -> Iterator[Finding]:
-    """Check that sizes are enforced, and that instances have the limits that their projects count. Blocks."""
+    """Check that pools enforce the sizes of volumes, and that lowered limits of instances are in effect.
+
+    Otherwise a project could use more than its limits allow. This call blocks.
+    """
     for pool_id, pool in context.view.all(POOLS):
         if pool.member_state(context.member).state == "created":
             driver = find_driver(pool.driver)(context.directory, pool.name, pool.config_for(context.member))
@@ -79,7 +82,7 @@ def _needs_quota(instance: Expanded) -> bool:
 
 
 def check_budgets(context: Context) -> Iterator[Finding]:
-    """Check for projects whose records, or whose logs on this member, are near their limit."""
+    """Check for projects that are near their size limit for database records, or for log files on this member."""
     meters: dict[budgets.Budget, Callable[[View, str], int]] = {
         budgets.RECORDS: record_budget.usage,
         budgets.LOGS: partial(logs.usage, context.directory),

@@ -13,7 +13,7 @@ from lxdnode.node.records.projects import qualify
 
 
 def merge(findings: Iterable[tuple[Instance, Finding]]) -> list[Finding]:
-    """Return findings about instances, with those of one type about the instances of one stack merged into one.
+    """Merge the findings of the same type about the instances of one stack into a single finding. Keep the others.
 
     The subject of a merged finding is the stack, so the problem stays the same when the stack gains or loses a service.
     """

@@ -202,7 +202,7 @@ def merge(reports: Mapping[str, Report], shared: Sequence[Finding] = ()) -> list
 def group(
     findings: Sequence[ClusterFinding], current: Sequence[Incident]
 ) -> tuple[list[ClusterFinding], list[Incident]]:
-    """Assign each finding to the incident of the member in its `cause`, and drop the incidents without findings."""
+    """Assign each finding to the incident of the failed member that caused it, and drop incidents without findings."""
 
     def belongs(finding: Finding, incident: Incident) -> bool:
         return finding.cause in incident.members and (incident.phase != "returned" or finding.type in _TRACES)

@@ -50,7 +50,7 @@ async def check_tasks(context: Context) -> list[Finding]:
 
 
 def without_repetitions(findings: Sequence[Finding]) -> list[Finding]:
-    """Drop the findings of `check_tasks` whose error another finding for the same object already quotes."""
+    """Drop each finding about a failed background task if another finding for that object quotes the same error."""
     explained: dict[str, str] = {}
     for finding in findings:
         if finding.type != FindingType.TASK_FAILED and finding.entity_url:

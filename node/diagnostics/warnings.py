@@ -96,7 +96,7 @@ class Warnings:
         self._recorded_at = -math.inf
 
     async def run(self) -> None:
-        """Run the requested checks until cancelled. Each is a job of its own, so one that hangs delays no other."""
+        """Run the requested checks until cancelled. They run separately, so a hanging check delays no other."""
         await self._queue.run()
 
     async def poll(self) -> None:

@@ -72,9 +72,10 @@ class Tarball:
             self.upload.close()
 
     def check_unsigned(self) -> None:
-        """Raise Forbidden if a backup without this cluster's signature could evade a disk limit.
+        """Raise Forbidden if a backup that this cluster has not signed could evade a project's disk limit.
 
-        Send streams are received under no quota, and a few bytes of one can allocate or clone terabytes.
+        An optimized backup contains btrfs or ZFS send streams. No quota applies while they are received, and a few
+        bytes of a stream can allocate or clone terabytes.
         """
         if self.index.optimized and self.limit and self.limit.has_disk_limit:
             raise Forbidden(

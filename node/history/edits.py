@@ -188,7 +188,10 @@ def name_of(view: View, table: str, id: str) -> str | None:
 
 
 def describe(view: View, key: Key, record: Mapping[str, Any]) -> str | None:
-    """Return the type and name of the object that a record configures, such as `profile web`, or None if it is none."""
+    """Return the type and name of the object that a record configures, such as `profile web`.
+
+    Returns None if the record is not the configuration of an object.
+    """
     table, group, id = key
     if table not in _KINDS:
         return None

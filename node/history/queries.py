@@ -252,7 +252,7 @@ def find(disk: Disk, query: HistoryQuery, more: Sequence[list[Chunk]] = ()) -> Q
 
 
 def find_transaction(disk: Disk, id: str) -> tuple[Transaction, tuple[bytes | None, ...]] | None:
-    """Return the transaction of the entry with an ID and the values that it replaced, or None."""
+    """Return the transaction of the history entry `id` and the values that it replaced, or None if there is none."""
     if (match := ENTRY_ID.fullmatch(id)) is None:
         return None
     index, place = int(match[1]), int(match[2] or 0)

@@ -29,10 +29,11 @@ _CHUNK = 256 << 10
 
 @asynccontextmanager
 async def sandbox_network(options: ConnectionOptions) -> AsyncIterator[sandbox.Network]:
-    """Yield the network for programs that honour HTTPS_PROXY.
+    """Yield the network setup for a sandboxed program that honours HTTPS_PROXY.
 
     Raises:
-        NodeError: The block raised DriverError after a connection was refused or failed. The program cannot know why.
+        NodeError: The block raised DriverError after one of the program's connections was refused or failed. The
+            NodeError gives the real cause, which the program cannot know.
     """
     if options.destinations is None:
         proxies = options.proxies

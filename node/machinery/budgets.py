@@ -19,12 +19,12 @@ from lxdnode.node.errors import OverBudget
 
 @dataclass(frozen=True)
 class Budget:
-    """A bound on one kind of data.
+    """A limit on how many bytes of one kind of data a restricted client or a project can make the daemon keep.
 
     Attributes:
         subject: What is counted, for error messages.
-        limit: The bound in bytes. With `key`, it is the default of a restricted project.
-        overhead: Bytes that each item counts besides its content, so that their number is bounded too.
+        limit: The limit in bytes. With `key`, it is the default of a restricted project.
+        overhead: Bytes that each item counts besides its content, so that the number of items is limited too.
         remedy: How a client frees some of the budget.
         key: The project key that sets the limit, if there is one.
     """
@@ -81,34 +81,37 @@ class Account(NamedTuple):
 
 
 class Ledger:
-    """Counts how many bytes of one budget each account uses on this member. The account None has no limit."""
+    """Counts how many bytes of one size limit (a `Budget`) each group of restricted clients uses on this member.
+
+    Such a group is called an account. The account None stands for unrestricted clients, and has no limit.
+    """
 
     def __init__(self, budget: Budget) -> None:
         self.budget = budget
         self.used = Counter[Hashable]()
 
     def is_full(self, account: Hashable) -> bool:
-        """Return whether an account has used up the budget.
+        """Return whether a group of restricted clients (an account) has reached the size limit.
 
-        The account's last item may exceed the budget, so that no item is refused just for its size.
+        The account's last item may exceed the limit, so that no item is refused just for its size.
         """
         return account is not None and self.used[account] >= self.budget.limit
 
     def check(self, account: Hashable) -> None:
-        """Raise OverBudget if an account has used up the budget."""
+        """Raise OverBudget if a group of restricted clients (an account) has reached the size limit."""
         if self.is_full(account):
             raise _used_up(self.budget, "try again")
 
     def admit(self, account: Hashable) -> "Charge":
-        """Count a new item, or raise OverBudget."""
+        """Start counting a new item against an account's size limit, or raise OverBudget if that is reached."""
         self.check(account)
         return Charge(self, account)
 
 
 class Charge:
-    """The bytes that one item takes from a budget, until `release` or the end of a `with` block.
+    """The bytes that one item, such as a request, counts against a restricted client's size limit.
 
-    `size` excludes the budget's overhead per item.
+    They count until `release` is called or a `with` block ends. `size` excludes the fixed overhead per item.
     """
 
     def __init__(self, ledger: Ledger, account: Hashable, size: int = 0) -> None:
@@ -119,13 +122,13 @@ class Charge:
         ledger.used[account] += ledger.budget.overhead + size
 
     def add(self, size: int) -> None:
-        """Count `size` more bytes, or fewer if it is negative, even if the budget is used up."""
+        """Count `size` more bytes against the client's limit, or fewer if `size` is negative. This never raises."""
         if not self._is_released:
             self.size += size
             self._ledger.used[self.account] += size
 
     def grow(self, size: int) -> None:
-        """Count `size` more bytes, or raise OverBudget."""
+        """Count `size` more bytes against the client's limit. Raises OverBudget if the limit has been reached."""
         if not self._is_released:
             self._ledger.check(self.account)
         self.add(size)
@@ -146,7 +149,7 @@ class Charge:
 
 
 class Allowance:
-    """Counts the use of a budget on this member that works as a rate limit: it refills by `rate` bytes per second."""
+    """A rate limit on the bytes that restricted clients use on this member. It refills by `rate` bytes a second."""
 
     def __init__(self, budget: Budget, rate: float) -> None:
         self.budget = budget
@@ -154,12 +157,12 @@ class Allowance:
         self._refilled_at: dict[Hashable, float] = {}
 
     def spend(self, account: Hashable, size: int) -> None:
-        """Count `size` bytes, even if the budget is used up."""
+        """Count `size` bytes against an account's rate limit, even if that exceeds the limit."""
         now = trio.current_time()
         self._refilled_at[account] = max(self._refilled_at.get(account, now), now) + size / self._rate
 
     def check(self, account: Hashable) -> None:
-        """Raise OverBudget if an account has used up the budget."""
+        """Raise OverBudget if a group of restricted clients (an account) has exceeded the rate limit."""
         now = trio.current_time()
         seconds = self._refilled_at.get(account, now) - now - self.budget.limit / self._rate
         if seconds > 0:
@@ -174,11 +177,11 @@ def _used_up(budget: Budget, retry: str) -> OverBudget:
 
 
 request_charge: ContextVar[Charge | None] = ContextVar("request_charge", default=None)
-"""The charge of the request that the current task serves, or None unless a restricted client sent it."""
+"""The memory that the current request counts against its client's limit, or None if the client is not restricted."""
 
 
 def current_account() -> Hashable:
-    """Return the account of the request that the current task serves, or None unless a restricted client sent it."""
+    """Return the `Account` whose limits apply to the current request, or None if its client is not restricted."""
     charge = request_charge.get()
     return charge.account if charge else None
 

@@ -25,9 +25,9 @@ logger = structlog.get_logger(__name__)
 _FIRST_RESERVATION = 2.0
 """Seconds for which a task that wants several locks first keeps later requests away from them."""
 while_waiting: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar("while_waiting", default=nullcontext)
-"""Holds a function that makes a context manager, which a task enters while it waits for a busy lock.
+"""A hook for the time in which a task waits for a busy lock: a function that returns a context manager.
 
-`operations/turns.py` uses this to free the task's slot in the meantime.
+`operations/turns.py` uses the hook to let other queued work run in the meantime.
 """
 
 
@@ -68,13 +68,19 @@ class Action(Enum):
     DELETE_SNAPSHOT = "delete a snapshot", Effect.SNAPSHOTS, _SHORT
     SNAPSHOT = "snapshot", Effect.READS_FILES, _LONG
     SCHEDULED = "scheduled snapshot", Effect.READS_FILES, _LONG
-    """A scheduled snapshot or expiry. Clients cannot predict it, so they wait instead of failing."""
+    """A scheduled snapshot, or the deletion of an expired snapshot.
+
+    Clients cannot predict this work, so their requests wait for the lock instead of failing as busy.
+    """
     COPY = "copy", Effect.READS_FILES, _LONG
     BACKUP = "backup", Effect.READS_FILES, _LONG
     MIGRATE = "migrate", Effect.READS_FILES, _LONG
     PUBLISH = "publish", Effect.READS_FILES, _LONG
     REPLICATE = "replicate", Effect.READS_FILES, _LONG
-    """Capturing the data for a replication. Clients cannot predict it, so they wait instead of failing."""
+    """Taking a consistent copy of the data, to send it to the standby.
+
+    Clients cannot predict this work, so their requests wait for the lock instead of failing as busy.
+    """
     CREATE = "create", Effect.REPLACES_FILES, _LONG
     MOVE = "move", Effect.REPLACES_FILES, _LONG
     MOVE_TO_POOL = "move to another pool", Effect.REPLACES_FILES, _LONG
@@ -153,7 +159,10 @@ class Locks:
         self._sessions: list[_Session] = []
 
     def hold(self, id: str, action: Action) -> AbstractAsyncContextManager[None]:
-        """Lock an instance for the duration of the block, after ending the sessions that conflict."""
+        """Lock an instance for the duration of the block.
+
+        Lock-free uses of the instance that conflict with `action` (see `session`) are ended first.
+        """
         return self.hold_together([id], (), action)
 
     @asynccontextmanager
@@ -198,12 +207,18 @@ class Locks:
                 yield
 
     def hold_named(self, name: str, purpose: Action | str) -> AbstractAsyncContextManager[None]:
-        """Hold a lock that has a name, such as `cluster`, instead of an object. `held` reports its `purpose`."""
+        """Hold a lock that is identified by a name, such as `cluster`, and belongs to no instance or volume.
+
+        `purpose` says why the lock is taken, and is shown by `held`.
+        """
         return self.hold_all_named([name], purpose)
 
     @asynccontextmanager
     async def hold_all_named(self, names: Iterable[str], purpose: Action | str) -> AsyncIterator[None]:
-        """Hold several locks of `hold_named`. They are taken all at once, as by `hold_together`."""
+        """Hold several named locks (see `hold_named`).
+
+        The locks are taken all at once, so none is held while another is busy.
+        """
         ranks = {}
         for name in sorted(names):
             if (rank := rank_of(name)) is None:
@@ -380,7 +395,7 @@ class Locks:
             session.ended.set()
 
     def session_count(self, id: str) -> int:
-        """Return the number of sessions that are using an object."""
+        """Return how many tasks are using an instance or volume without its lock, through `session`."""
         return sum(session.id == id for session in self._sessions)
 
     @contextmanager

@@ -21,7 +21,7 @@ from lxdnode.node.machinery.tasks import Task
 
 logger = structlog.get_logger(__name__)
 Objects = tuple[Collection[str], Collection[str]]
-"""The IDs of the instances and of the custom volumes that a saga works on."""
+"""The IDs of the instances and of the custom volumes that a crash-safe operation of several steps (a saga) changes."""
 
 
 class Abandoned(NodeError):
@@ -29,7 +29,10 @@ class Abandoned(NodeError):
 
 
 class NotUndone(NodeError):
-    """A step of a saga has failed, and `Saga.conclude` has failed too. The attributes are the two error messages."""
+    """A step of a multi-step operation (a saga) has failed, and undoing the earlier steps has failed too.
+
+    `failure` and `obstacle` are the two error messages.
+    """
 
     def __init__(self, failure: str, obstacle: str) -> None:
         super().__init__(f"{failure}. Undoing the earlier steps has failed too: {obstacle}")
@@ -38,10 +41,10 @@ class NotUndone(NodeError):
 
 
 class Progress(Generic[N]):
-    """The state of one run of a saga.
+    """The state of one run of a saga, which is an operation of several steps that survives a crash.
 
     Attributes:
-        intent: The intent record as it was last saved.
+        intent: The description of the work as it was last saved to disk, for crash recovery.
         has_failed: A step has raised an error in this process, and a client is waiting for that error.
     """
 
@@ -54,24 +57,25 @@ class Progress(Generic[N]):
         self.is_ended = False
 
     async def save(self, intent: N) -> None:
-        """Durably replace the intent record."""
+        """Save a new description of the work to disk, from which crash recovery will complete or undo the work."""
         await self._local_state.put(self._kind, self.key, intent)
         self.intent = intent
 
     async def end(self) -> None:
-        """Durably delete the intent record, so that `Saga.conclude` is not called for this run."""
+        """Declare the work finished: delete its description from disk, so that `Saga.conclude` is not called for it."""
         await self._local_state.delete(self._kind, self.key, durably=True)
         self.is_ended = True
 
 
 @dataclass(frozen=True)
 class Saga(Generic[N]):
-    """One kind of work in several steps.
+    """One kind of operation in several steps, which is completed or rolled back even after a crash.
 
     Attributes:
         conclude: Completes the work or rolls it back. It is repeated until it returns or raises `Abandoned`.
-        objects: Returns what is locked during the conclusion.
-        prepare: Runs at startup before the recovery of single objects, and may only change intent records.
+        objects: Returns the instances and volumes to lock while `conclude` runs.
+        prepare: Runs at startup, before the crash recovery of single instances and volumes. It may only change the
+            local files that describe unfinished work (intent records).
     """
 
     kind: StateKind[N]
@@ -81,7 +85,10 @@ class Saga(Generic[N]):
 
 
 class Sagas:
-    """Runs this member's sagas. `task` retries the conclusions that have failed."""
+    """Runs this member's crash-safe operations of several steps (sagas).
+
+    If completing or rolling back such an operation fails, the background task `task` tries again.
+    """
 
     def __init__(self, local_state: LocalState, locks: Locks, ready: trio.Event) -> None:
         self._local_state = local_state
@@ -98,10 +105,13 @@ class Sagas:
 
     @asynccontextmanager
     async def run(self, saga: Saga[N], intent: N) -> AsyncIterator[Progress[N]]:
-        """Record an intent, run the steps in the block, and conclude, unless the block has called `Progress.end`.
+        """Run the block as a crash-safe operation of several steps.
+
+        `intent` describes the work, and is saved to disk first. After the block, `Saga.conclude` completes the work or
+        rolls it back, unless the block has called `Progress.end`.
 
         Raises:
-            NotUndone: Both the block and the conclusion have failed. If only one has, its own error is raised.
+            NotUndone: Both the block and `Saga.conclude` have failed. If only one has, its own error is raised.
         """
         progress = Progress(self._local_state, saga.kind, str(uuid.uuid4()), intent)
         self._active.add(progress.key)
@@ -159,7 +169,10 @@ class Sagas:
                 await saga.prepare(progress)
 
     async def recover(self, nursery: trio.Nursery) -> None:
-        """Lock the objects of the interrupted sagas, and conclude the sagas in `nursery` once the daemon is ready."""
+        """Complete or roll back the multi-step operations that a crash has interrupted.
+
+        Their instances and volumes are locked at once. The work itself runs in `nursery` when the daemon is ready.
+        """
         unfinished = [saga for saga in self._unfinished() if any(saga[0].objects(saga[1].intent))]
         if unfinished:
             await nursery.start(self._resume, unfinished)

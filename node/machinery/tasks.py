@@ -72,7 +72,7 @@ class Subject(NamedTuple):
 
 
 STEP = Subject("", "", "")
-"""The subject of an error that concerns a task's step as a whole."""
+"""The `Subject` for an error of a background task as a whole, as opposed to an error of its work on one object."""
 
 
 @dataclass
@@ -123,7 +123,10 @@ class TaskRunner:
         await self._step_until_success(Task(name, work))
 
     def report(self, name: str, error: Exception, subject: Subject = STEP) -> None:
-        """Record an error of a task, and log the error unless it repeats. A lost quorum is not the task's error."""
+        """Record an error of a background task, and log the error unless it repeats.
+
+        A lost quorum is not counted as an error of the task.
+        """
         cause = first_exception(error)
         message = error_message(cause)
         status = self.statuses[name]

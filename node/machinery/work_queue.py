@@ -43,7 +43,7 @@ class JobKind:
     last_retry: float = 30.0
 
     def on(self, id: str) -> Subject:
-        """Return the key of this work on one object."""
+        """Return the key that identifies this kind of work on the object `id`, in the queue and in error reports."""
         return Subject(self.action, self.table, id)
 
 
@@ -91,7 +91,7 @@ class WorkQueue:
         self.errors: dict[Subject, str] = {}
 
     def request(self, kind: JobKind, id: str, work: Work, delay: float = 0.0) -> None:
-        """Have idempotent work run after this call, within `delay` seconds, and again until it succeeds."""
+        """Schedule idempotent work on an object, to start within `delay` seconds. It is retried until it succeeds."""
         job = self._jobs.setdefault(kind.on(id), _Job(kind, id, work))
         job.work = work
         self._schedule(job, max(trio.current_time() + delay, job.not_before))

@@ -39,7 +39,10 @@ _NAME = "overrides"
 
 
 class AddressOverrides:
-    """The addresses at which this host expects the members, including itself. They outlast a restart."""
+    """The member addresses from `lxd-node cluster set-addresses`, which override those in the database on this host.
+
+    The overrides can include this member's own address, and survive a restart.
+    """
 
     def __init__(self, local_state: LocalState) -> None:
         self._local_state = local_state
@@ -58,11 +61,17 @@ class AddressOverrides:
         return self.address_of(member) != member.address
 
     def observe(self, numbers: Collection[int], now: float) -> None:
-        """Note which members with an override could record their own address at the time `now`, in seconds."""
+        """Note which members are now able to write their new addresses to the database. `now` is in seconds.
+
+        `is_contradicted` uses this to find members that keep their old address although they could have changed it.
+        """
         self._seen_since = {number: self._seen_since.get(number, now) for number in numbers}
 
     def is_contradicted(self, member: Member, now: float) -> bool:
-        """Return whether a member has had enough time to record the address of its override, and has not done so."""
+        """Return whether the address that an administrator gave this host for a member seems to be wrong.
+
+        That is the case if the member has had enough time to write that address to the database, and has not done so.
+        """
         return self.is_overridden(member) and now - self._seen_since.get(member.number, now) >= _TIME_TO_RECORD
 
     async def replace(self, members: Sequence[Member], addresses: Mapping[int, str]) -> bool:

@@ -85,14 +85,17 @@ class Members:
         return _flags_decoder.decode(report).pool_space if report else {}
 
     def pool_contents(self, member: int) -> Mapping[str, Mapping[str, int]]:
-        """Return what a member last reported as its `own_pool_contents`."""
+        """Return what takes the space in a member's nearly full pools, as last reported: bytes by pool and category."""
         if member == self._store.member:
             return self.own_pool_contents
         report = self._store.log.reports().get(member)
         return _flags_decoder.decode(report).pool_contents if report else {}
 
     def without_lease(self) -> set[int]:
-        """Return the IDs of the members that report having no failover lease, for example due to a full disk."""
+        """Return the IDs of the members that report that they may not run protected instances, as with a full disk.
+
+        These members have no failover lease, which is the time-limited permission to run such instances.
+        """
         reports = self._store.log.reports().items()
         return {number for number, report in reports if report and _flags_decoder.decode(report).lacks_lease}
 

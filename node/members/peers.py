@@ -161,7 +161,7 @@ class Peers:
 class RevocableStream(StreamWrapper):
     """Raft stream that breaks if data arrives after the peer's key was revoked, since the key may be compromised.
 
-    A removed member's key is not revoked, so that it can still be told of its removal.
+    The key of a removed member does not count as revoked, so that the member can still be told of its removal.
     """
 
     def __init__(self, stream: trio.abc.Stream, is_revoked: Callable[[], bool]) -> None:

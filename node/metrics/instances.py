@@ -24,7 +24,10 @@ _NETWORK_METRICS = tuple(f"lxd_network_{field}_total" for field in container_sta
 
 @dataclass(frozen=True)
 class Reading:
-    """The statistics of an instance, with its qualified name and the `source` of each disk device by mount point."""
+    """The statistics of one running instance.
+
+    It also has the instance's cluster-wide name (`PROJECT_NAME`), and the `source` of each disk device by mount point.
+    """
 
     name: str
     type: str

@@ -37,7 +37,10 @@ class UsageSample(msgspec.Struct, frozen=True):
 
 
 def write(path: Path, minutes: range, values: Sequence[float]) -> None:
-    """Store the four figures of a `UsageSample` for some minutes, which are counted from 1970."""
+    """Store one usage sample for each of `minutes`, which are counted from 1970.
+
+    `values` has the figures of a `UsageSample`: CPU, memory, and received and sent network traffic.
+    """
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
     try:
         for minute in minutes:

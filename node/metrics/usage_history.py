@@ -65,7 +65,10 @@ class Counters(NamedTuple):
 
 
 async def read(node: Node, subject: str, period: str) -> UsageHistory:
-    """Return what this member has recorded about a subject in the last `hour`, `day` or `week`, or raise Invalid."""
+    """Return the recorded usage of an instance or of this member in the last `hour`, `day` or `week`.
+
+    `subject` is an instance ID or `MEMBER`. Raises Invalid for any other period.
+    """
     if period not in _PERIODS:
         raise Invalid(f'Invalid period "{period}": use "hour", "day" or "week"')
     length, step = _PERIODS[period]

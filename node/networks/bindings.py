@@ -24,11 +24,11 @@ _UUID = "volatile.uuid"
 
 
 def resolve(view: View, network: str, record: Forward, find: Callable[[str], str]) -> Forward:
-    """Return a client's version of a forward with its bindings, and with the addresses of the bound instances.
+    """Complete a forward that a client has sent: look up each `target_instance`, and fill in its ID and address.
 
     Args:
         network: ID of the forward's network.
-        find: Returns the ID of the instance with a name, or raises. It is called only for new bindings.
+        find: Returns the ID of the instance with a name, or raises. It is called only for newly named instances.
 
     Raises:
         Invalid: An instance cannot be a target, or a target has both an instance and a different address.
@@ -142,7 +142,10 @@ def follow(tx: Tx, id: str) -> None:
 
 
 def awaiting_projects(view: View, project: str, uuid: str) -> set[str]:
-    """Return the projects whose networks have a forward that `follow` would bind to a new instance with this UUID."""
+    """Return the projects whose networks have a forward to a deleted instance with this UUID.
+
+    A new instance with that UUID would become the target of those forwards (see `follow`).
+    """
     forwards = bound_forwards(view, _identity(Binding(project=project, uuid=uuid)))
     return {overlay.project for network, _record in forwards if (overlay := view.get(NETWORKS, network))}
 

@@ -158,7 +158,10 @@ def delete_all(tx: Tx, network: str, member: int | None = None) -> None:
 
 
 def delete_external(tx: Tx) -> None:
-    """Delete the forwards and load balancers of all overlays, on a server whose former cluster keeps the addresses."""
+    """Delete the forwards and load balancers of all overlays.
+
+    This is for a server that has left its cluster, because the cluster keeps using those fixed addresses.
+    """
     for id, network in tx.all(NETWORKS):
         if network.type == OVERLAY:
             delete_all(tx, id)

@@ -217,7 +217,10 @@ class Networks(ResourceReconciler[Network]):
         self.fan_names.request_update()
 
     async def check_not_leased(self, instance: Expanded) -> None:
-        """Raise DriverError if a restricted project's instance has a static address that another project leases."""
+        """Raise DriverError if an instance in a restricted project has a static IP address that is in use.
+
+        An address counts as in use if DHCP has leased it to an instance of another project.
+        """
         for nic in used_by.nics_of(instance):
             if bridge := self._running.get(nic.parent):
                 await self._lease_writers[nic.parent].check_not_leased(self._node.store.view(), bridge, nic)

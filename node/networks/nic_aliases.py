@@ -1,4 +1,7 @@
-"""Check the DNS aliases of NICs, and publish the aliases on managed bridges. On overlays, the ports carry them."""
+"""Validate the DNS aliases of NICs, and publish the aliases on managed bridges.
+
+On overlays, the aliases are published through the NICs' `Port` records instead.
+"""
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -66,7 +69,7 @@ def permitted(network: Network | None, project: str, nic: Mapping[str, str]) -> 
 
 
 def name_of(network_id: str, network: Network, alias: str) -> AliasName:
-    """Return the name that an alias has on a network, however it was written."""
+    """Return the canonical form of a DNS alias on a network: in lower case, and without the network's domain."""
     return AliasName(network_id, dns_aliases.short_name(alias, dns_aliases.domain_of(network.config)))
 
 

@@ -40,7 +40,7 @@ def mesh_of(view: View, member: int) -> Mesh:
 def off_limits(
     view: View, own: Collection[str], exits: frozenset[int], published: tuple[Publication, ...]
 ) -> OffLimits:
-    """Return what the instances on overlays must not connect to, given this host's `own` addresses."""
+    """Return the addresses that instances on overlays must not connect to. `own` has the addresses of this host."""
     addresses = {address for record in _records(view).values() for address in record.addresses}
     for member in members(view):  # It may not have published anything yet.
         try:

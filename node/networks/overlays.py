@@ -115,7 +115,10 @@ class Overlays:
             await self._sync_or_raise(ids)
 
     async def prepare(self, instance: str) -> None:
-        """Apply the ports of the instance with an ID before its NICs are attached, or raise `DriverError`."""
+        """Set up the overlays on this host for an instance's NICs, before the NICs are attached.
+
+        `instance` is the ID of the instance. Raises `DriverError` if that fails.
+        """
         ports = ports_of(self._node.store.view(), instance).values()
         if not ports:
             return

@@ -1,7 +1,8 @@
-"""Choose and claim the addresses of the ports of an overlay, at a cost that does not depend on their number.
+"""Choose and reserve the IP addresses of NICs on an overlay. The cost does not depend on the number of NICs.
 
-Dynamic addresses are handed out in rotation. Rejected: the lowest free address, which needs a search and gives a new
-instance the address of one that was just deleted, while neighbours and forwards still remember it.
+The record of such a NIC is called a port. Dynamic addresses are handed out in rotation. Rejected: the lowest free
+address, which needs a search and gives a new instance the address of one that was just deleted, while neighbours and
+forwards still remember it.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -26,25 +27,28 @@ _STATEFUL = "ipv6.dhcp.stateful"
 
 
 def settings(network: Network) -> list[str]:
-    """Return the values of an overlay's keys that can change or forbid existing ports."""
+    """Return the values of those configuration keys of an overlay whose change can affect the addresses of its NICs."""
     keys = ("ipv4.address", "ipv6.address", "ipv6.dhcp", _STATEFUL, "dns.domain", "dns.mode", "stack.name")
     return [network.config.get(key, "") for key in keys]
 
 
 def holder(view: View, network: str, address: str) -> Port | None:
-    """Return the port that has an IP or MAC address, in canonical form, on the overlay with the ID `network`."""
+    """Return the record of the NIC that has an IP or MAC address on an overlay, or None.
+
+    `network` is the ID of the overlay, and `address` must be in canonical form.
+    """
     claim = view.get(CLAIMS, address, _claims(network))
     return view.get(PORTS, claim.owner, network) if claim else None
 
 
 def is_free(view: View, port: Port, address: str) -> bool:
-    """Return whether no other port of the same overlay has an address."""
+    """Return whether `address` is free for the NIC `port`, because no other NIC on the same overlay has it."""
     claim = view.get(CLAIMS, address, _claims(port.network))
     return claim is None or claim.owner == port_key(port.instance, port.device)
 
 
 def check_free(view: View, port: Port, kind: str, address: str) -> None:
-    """Raise AlreadyExists if another port has an address, whose `kind` is `IP` or `MAC`."""
+    """Raise AlreadyExists if another NIC on the same overlay has `address`. `kind` is `IP` or `MAC`."""
     if not is_free(view, port, address) and (other := holder(view, port.network, address)):
         name = other.name if other.project == port.project else "an instance in another project"
         raise AlreadyExists(
@@ -53,12 +57,15 @@ def check_free(view: View, port: Port, kind: str, address: str) -> None:
 
 
 def dynamic_addresses(ports: Iterable[Port]) -> set[str]:
-    """Return the IP addresses that were chosen for ports, in the form of `PortIndex.released`."""
+    """Return the automatically assigned IP addresses of some overlay NICs, each as `NETWORK DEVICE ADDRESS`."""
     return {_prefix(port) + address for port in ports for address in port.addresses if address not in port.static}
 
 
 def as_released(port: Port, addresses: list[str]) -> Iterator[str]:
-    """Yield a port's former IP addresses in the form of `PortIndex.released`. Invalid addresses are skipped."""
+    """Yield the former IP addresses of an overlay NIC as `NETWORK DEVICE ADDRESS`, so that it can get them back.
+
+    Invalid addresses are skipped.
+    """
     for text in addresses[: len(IP_FILTERS)]:
         with suppress(ValueError):
             yield _prefix(port) + str(ip_address(text.partition("%")[0]))
@@ -90,7 +97,7 @@ def assign(tx: Tx, port: Port, nic: Mapping[str, str], previous: Port | None, re
 
 
 def store(tx: Tx, old: Port | None, new: Port | None) -> None:
-    """Add, replace or delete a port, together with the claims on its addresses."""
+    """Add, replace or delete the record of an overlay NIC, and reserve or free its IP and MAC addresses accordingly."""
     if (port := new or old) is None or old == new:
         return
     key = port_key(port.instance, port.device)

@@ -81,7 +81,10 @@ class NetworkRepairer:
         self._wakeup.set()
 
     def request_port_check(self) -> None:
-        """Request a check of the bridges' ports. A check during an instance's start does not know its ports yet."""
+        """Request a check that the running instances are still attached to their bridges.
+
+        This is needed after an instance has started, because a check during the start does not know its interfaces yet.
+        """
         self._wakeup.set()
 
     async def run(self, instances: RunningInstances) -> None:

@@ -117,7 +117,7 @@ class StaticLeases:
         """The addresses whose requests or holders have changed. A cancelled update leaves them to the next one."""
 
     async def update(self, log: RaftNode, held: HeldAddresses) -> None:
-        """Follow the latest database state. Calls must not overlap."""
+        """Bring the static DHCP leases up to date with the latest database state. Calls must not overlap."""
         view = View(log.state)
         self._undecided.update(address for address, _id in held.items() ^ self._held.items())
         self._held = held
@@ -299,7 +299,10 @@ class LeaseWriter:
         return map(allowed, leases)
 
     async def check_not_leased(self, view: View, bridge: Bridge, nic: Nic) -> None:
-        """Raise DriverError if a restricted project's NIC has a static address that another project leases."""
+        """Raise DriverError if a NIC in a restricted project has a static IP address that is in use.
+
+        An address counts as in use if DHCP has leased it to an instance of another project.
+        """
         if (lease := lease_of(nic)) is None or not _reserves_address(lease):
             return
         [allowed] = self._allowed(view, await _dynamic_leases(bridge), [lease])

@@ -115,7 +115,10 @@ def _sharing(view: View, owner: str) -> list[str]:
 
 
 def configured_nics(view: View, owner: str) -> Iterator[tuple[str, Device]]:
-    """Yield (URL of the instance or profile, NIC) for each NIC that can name the networks and ACLs of `owner`."""
+    """Yield (URL of the instance or profile, NIC) for each NIC that could use the project `owner`'s networks.
+
+    The same NICs can use that project's ACLs.
+    """
     projects = _sharing(view, owner)
     for project in projects:
         for _id, instance in view.in_project(INSTANCES, project):
@@ -140,7 +143,7 @@ async def urls_by_name(view: View, owner: str, key: str) -> dict[str, list[str]]
 
 
 def overlay_instances(view: View, network: Network) -> Iterator[str]:
-    """Yield the IDs of the instances with a NIC that names an overlay, whether or not it has a port."""
+    """Yield the IDs of the instances with a NIC that names an overlay, even if the NIC has no record on it."""
     for project in _sharing(view, network.project):
         for id, instance in view.in_project(INSTANCES, project):
             if any(nic.get("network") == network.name for nic in devices_of(view, instance).values()):

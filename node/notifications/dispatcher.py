@@ -77,7 +77,9 @@ class _Pace:
 
 
 class Dispatcher:
-    """Notifies the channels of the problems in one `Ledger`. Set `wakeup` after the ledger or a channel changes.
+    """Sends each notification channel the problems that it has not been told about yet, as recorded in a `Ledger`.
+
+    Set `wakeup` after the ledger or a channel changes.
 
     Args:
         save: Stores the ledger. If that fails, messages are still sent, because a full disk must be reported too.
@@ -104,7 +106,7 @@ class Dispatcher:
         self.wakeup = Wakeup()
 
     async def run(self) -> None:
-        """Send and save until cancelled. A slow receiver delays no other channel."""
+        """Send due notifications and record what was sent, until cancelled. A slow receiver delays no other channel."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._keep_saved)
             while True:

@@ -42,13 +42,16 @@ def key_of(problem: Problem) -> str:
 
 
 class Ledger(msgspec.Struct):
-    """The known problems, by `key_of`, and what each channel was told, by channel ID. Times are Unix times."""
+    """The known problems of the cluster, and what each notification channel has been told about them.
+
+    Problems are keyed by `key_of`, and channels by ID. Times are Unix times.
+    """
 
     problems: dict[str, Problem] = {}
     deliveries: dict[str, Delivery] = {}
 
     def copy(self) -> "Ledger":
-        """Return a ledger that later changes of this one do not affect."""
+        """Return an independent copy of the recorded problems and deliveries."""
         return Ledger(dict(self.problems), dict(self.deliveries))
 
     def open_keys(self, member: int) -> set[str]:

@@ -59,7 +59,8 @@ class Observation(msgspec.Struct):
 class Notifier:
     """Reports this member's problems to the leader and, on the leader, sends the notifications.
 
-    Without a notification channel, it does nothing. `quorum_story` is the `story` of `QuorumReporter`.
+    Without a notification channel, it does nothing. `quorum_story` returns the text for a notification about a lost
+    quorum.
     """
 
     def __init__(self, node: Node, quorum_story: Callable[[], Awaitable[str]]) -> None:
@@ -115,7 +116,10 @@ class Notifier:
         leading.wakeup.set()
 
     def delivery(self, id: str) -> Delivery:
-        """Return the state of the deliveries to a channel. An error in this member's own deliveries comes first."""
+        """Return the result of the latest attempt to send to a notification channel.
+
+        If this member's own last attempt has failed, that error is returned in preference to the recorded result.
+        """
         own = self.quorum.dispatcher.ledger.deliveries.get(id)
         if own is not None and own.error and self.quorum.dispatcher.ledger.problems:
             return own

@@ -71,7 +71,10 @@ class QuorumReporter:
         )
 
     async def check(self) -> None:
-        """Compare the quorum with what has been reported. Call this about once a second."""
+        """Check whether the quorum was lost or has returned, so that a notification can be sent.
+
+        Call this about once a second.
+        """
         own = self.state()
         if own.has_quorum:
             self._ask_at = None

@@ -71,10 +71,10 @@ class Backups:
         self._recovery = recovery
 
     async def run(self, subject: Subject, targets: Iterable[str], operation: Operation) -> None:
-        """Back up a subject with its group to the targets with these IDs. The caller holds a `Jobs.turn`.
+        """Back up an object, with the instances that are saved together with it, to the targets with these IDs.
 
-        The operation's metadata gets the IDs of the new backups as `backups`, and the names of the other instances in
-        them as `group`.
+        The caller must hold one of the member's backup slots (`Jobs.turn`). The operation's metadata gets the IDs of
+        the new backups as `backups`, and the names of the other instances in them as `group`.
 
         Raises:
             NodeError: The backup to a target has failed, which is recorded. The other targets have been tried.

@@ -18,7 +18,10 @@ from lxdnode.node.operations.cancellation import interruptible
 
 
 def children(directory: str, paths: Iterable[str], kind: str) -> Iterator[DirectoryNode]:
-    """Yield the entries of a directory that lead to absolute `paths`. Those paths have the restic type `kind`."""
+    """Yield the entries that a listing of `directory` needs so that a user can navigate to the absolute `paths`.
+
+    `kind` is the restic file type of those paths.
+    """
     prefix = directory.rstrip("/") + "/"
     for path in paths:
         name, _, rest = path.removeprefix(prefix).partition("/")
@@ -31,7 +34,7 @@ def _sparse_paths(backup: SavedBackup, tree: str) -> list[str]:
 
 
 async def list_directory(backup: SavedBackup, options: RestoreOptions, limit: int) -> tuple[list[DirectoryNode], int]:
-    """Return the first entries of the directory `options.path` by name, and the number of all.
+    """List the directory `options.path` in a backup. Return its first `limit` entries by name, and the total count.
 
     Raises:
         NodeError: The backup has no such directory, or the client may not read it.

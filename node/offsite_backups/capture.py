@@ -74,11 +74,11 @@ class Chain:
 
 @dataclass(frozen=True)
 class CapturedDisk:
-    """The disk in a captured tree, which has `size` bytes and comes from the pool `driver`.
+    """A virtual machine's disk or a block volume as captured for a backup. It has `size` bytes, in the pool `driver`.
 
     Attributes:
-        changed: The offsets of the segments that may differ from the previous backup, or None for all. The disk may
-            lack the data of the others.
+        changed: The offsets of the segments that may differ from the previous backup, or None for all. The captured
+            disk may lack the data of the other segments.
     """
 
     driver: Driver
@@ -88,11 +88,11 @@ class CapturedDisk:
 
 @dataclass
 class Captured:
-    """The data of one backup.
+    """The unchanging copies of the volumes that one backup uploads. Each volume's files are called a tree.
 
     Attributes:
-        trees: Paths on this host, by the name of the tree. Likewise `disks`.
-        at: Unix time of the capture.
+        trees: The path of each tree on this host, by the tree's name. `disks` has the same keys.
+        at: Unix time at which the copies were taken.
     """
 
     manifest: Manifest
@@ -125,7 +125,10 @@ class _Copy(NamedTuple):
 
 
 class Capturer:
-    """Captures this member's instances and custom volumes. Methods raise NodeError or DriverError."""
+    """Takes consistent temporary copies of this member's instances and custom volumes, for a backup to upload.
+
+    Methods raise NodeError or DriverError.
+    """
 
     def __init__(self, node: Node, storage: Storage, runner: Runner) -> None:
         self._node = node
@@ -133,10 +136,12 @@ class Capturer:
         self._runner = runner
 
     async def capture(self, stack: AsyncExitStack, subject: Subject, chain: Chain) -> Captured:
-        """Capture an instance with its group, or a volume. The trees last as long as `stack`.
+        """Take a consistent temporary copy of a volume, or of an instance and those that are backed up with it.
+
+        The copies are deleted when the exit stack `stack` closes.
 
         Raises:
-            CaptureLost: The capture must be repeated.
+            CaptureLost: A virtual machine has stopped or changed its disks meanwhile, so the caller must try again.
         """
         locks = self._node.locks
         with interruptible():

@@ -53,12 +53,15 @@ from lxdnode.node.store.tables import DEFAULT_PROJECT, Tx, View, in_batches
 
 Condition = Literal["Good", "Suspect", "Missing"]
 MAX_SERIES_IF_RESTRICTED = 5000
-"""The most series that a restricted project may have. A deleted object keeps its last backup, so they add up."""
+"""The most backup series (the backups of one object on one target) that a restricted project may have.
+
+The limit exists because a deleted object keeps its last backup, so the series add up.
+"""
 _MAX_ERROR = 1000
 
 
 class Found(NamedTuple):
-    """A backup with its series."""
+    """A backup, together with the record of the object and target that it belongs to (its series)."""
 
     series: Series
     backup: Backup
@@ -70,13 +73,13 @@ class Found(NamedTuple):
 
 
 def backups_of(view: View, series: Series) -> list[Backup]:
-    """Return the backups of a series, newest first."""
+    """Return the backups of one object on one target (a series), newest first."""
     backups = (backup for _id, backup in view.all(BACKUPS, series.key))
     return sorted(backups, key=lambda backup: backup.order, reverse=True)
 
 
 def newest(view: View, series: Series) -> Backup | None:
-    """Return the newest backup of a series that is not missing."""
+    """Return the newest backup of one object on one target that is still in the repository, or None."""
     return next((backup for backup in backups_of(view, series) if not backup.is_missing), None)
 
 
@@ -88,12 +91,12 @@ def condition(view: View, found: Found) -> Condition:
 
 
 def project_of(view: View, series: Series) -> str:
-    """Return the present name of a series' project, or the last name if the project has been deleted."""
+    """Return the present name of a backed-up object's project, or its last name if the project has been deleted."""
     return next(iter(names_of_ids(view, [series.project_id])), series.project)
 
 
 def name_of(view: View, series: Series) -> str:
-    """Return the present name of a series' object, or its last name if the object has left that project."""
+    """Return the present name of a backed-up object, or its last known name if it is no longer in its project."""
     record = view.get(INSTANCES, series.subject) or _volume(view, series.subject)
     if record and record.project == project_of(view, series):
         return record.name
@@ -102,7 +105,7 @@ def name_of(view: View, series: Series) -> str:
 
 
 def others_in(view: View, found: Found) -> dict[str, str]:
-    """Return the names of the other instances in the backup of a group, as `name_of` does, by their saved IDs."""
+    """Return the present names of the other instances in the same backup, by their IDs in the backup."""
     listed = _all_listings(found)
     return {series.subject: name_of(view, series) for series, backup in listed if backup.id != found.backup.id}
 
@@ -127,14 +130,14 @@ def _volume(view: View, id: str) -> Volume | None:
 
 
 def visible_series(view: View, projects: Collection[str] | None) -> Iterator[Series]:
-    """Yield the series of the projects that have these names now, or all if `projects` is None."""
+    """Yield the backup series (one per object and target) of the named projects, or of all if `projects` is None."""
     ids = filter(None, (project_id(view, name) for name in sorted(projects or ())))
     own = (series for id in ids for _key, series in view.all(SERIES, id))
     return (series for series in (all_series(view) if projects is None else own) if view.get(TARGETS, series.target))
 
 
 async def find(view: View, id: str, projects: Collection[str] | None) -> Found:
-    """Return a backup in one of the projects, as in `visible_series`, or raise NotFound."""
+    """Return the backup `id`, or raise NotFound. Unless `projects` is None, it must be in one of those projects."""
     async for series in Sliced(visible_series(view, projects)):
         if backup := view.get(BACKUPS, id, series.key):
             return Found(series, backup)
@@ -148,7 +151,7 @@ def backup_url(view: View, found: Found) -> str:
 
 
 def stored(view: View, series: Series) -> Series:
-    """Return a series with the outcomes that the database has for it."""
+    """Return the record of an object's backups on a target, with the stored results of its last backup and test."""
     old = view.get(SERIES, series.key, series.project_id) or series
     return msgspec.structs.replace(series, backup=old.backup, test=old.test)
 
@@ -167,7 +170,10 @@ def outcome_after(old: Outcome, error: BaseException | None) -> Outcome:
 
 @asynccontextmanager
 async def recording(node: Node, record: Callable[..., None] | None, request: str) -> AsyncIterator[None]:
-    """Commit the outcome of the block with the transaction function `record`, whose `error` is None on success."""
+    """Record in the database whether the block, such as a backup or a restore test, has succeeded.
+
+    `record` is the transaction function that does so. Its argument `error` is None on success.
+    """
 
     async def commit(error: BaseException | None) -> None:
         if record:
@@ -189,7 +195,7 @@ async def recording(node: Node, record: Callable[..., None] | None, request: str
 
 
 def check_room(view: View, series: Series) -> None:
-    """Raise Forbidden if a restricted project may not start another series."""
+    """Raise Forbidden if a restricted project has backups of too many objects to back up another one."""
     project = find_project(view, series.project)
     existing = view.raw_records(SERIES.name, series.project_id)
     is_full = series.key not in existing and len(existing) >= MAX_SERIES_IF_RESTRICTED
@@ -278,7 +284,7 @@ def _kept(view: View, series: Series, backups: Sequence[Backup]) -> set[str]:
 
 
 def subject_exists(view: View, series: Series) -> bool:
-    """Return whether the object of a series has not been deleted."""
+    """Return whether the object that a series of backups was made of still exists."""
     match series.kind:
         case "instance":
             return view.get(INSTANCES, series.subject) is not None
@@ -290,7 +296,7 @@ def subject_exists(view: View, series: Series) -> bool:
 
 
 def as_local(entry: ListedBackup, target: str, cluster: str) -> Series:
-    """Return this cluster's series for a backup that a target's repository lists."""
+    """Return the `Series` record under which this cluster files a backup that it has found in a target's repository."""
     if entry.cluster == cluster:
         return msgspec.structs.replace(entry.series, target=target)
     subject = f"{entry.cluster}-{entry.series.project_id}-{entry.series.subject}"
@@ -300,14 +306,14 @@ def as_local(entry: ListedBackup, target: str, cluster: str) -> Series:
 async def synchronize(
     node: Node, session: Session, deleted: Collection[str] = (), *, strict: bool = False
 ) -> list[Snapshot]:
-    """Make a target's catalogue match its repository and its retention.
+    """Update the database's list of a target's backups from its repository, and apply the retention rules.
 
     Args:
-        deleted: The `stored_id` of each backup to drop although the retention would keep them.
-        strict: Fail if a snapshot cannot be read.
+        deleted: The `stored_id` of each backup to drop although the retention would keep it.
+        strict: Fail if a restic snapshot cannot be read.
 
     Returns:
-        The snapshots that nothing needs any more: those of expired, deleted and incomplete backups.
+        The restic snapshots that nothing needs any more: those of expired, deleted and incomplete backups.
     """
     await node.store.confirm()
     before = node.store.view()

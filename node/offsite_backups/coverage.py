@@ -48,7 +48,7 @@ from lxdnode.node.store.tables import DEFAULT_PROJECT, View
 
 State = Literal["OK", "Pending", "Overdue", "Failed", "Suspect", "Unscheduled", "Excluded"]
 CONFIGURATION = "configuration"
-"""The ID and the name of the subject that is the cluster's database."""
+"""The ID and the name under which the cluster's database is backed up, as if it were an instance or a volume."""
 RETRY_INTERVAL = 900.0
 """Seconds after which failed work is tried again, unless its schedule is due earlier."""
 _FIRST_BACKUP_WITHIN = 3600.0
@@ -123,7 +123,7 @@ class Subject:
         return url(*paths[self.kind], project=self.project or DEFAULT_PROJECT)
 
     def series(self, view: View, target: str) -> Series:
-        """Return the series of this object's backups on the target with a given ID."""
+        """Return the record under which this object's backups on the target with the ID `target` are listed."""
         owner = project_id(view, self.project) or ""
         series = Series(
             target=target,
@@ -139,7 +139,7 @@ class Subject:
 
 @dataclass(frozen=True)
 class Coverage:
-    """The state of a subject's backups on one target.
+    """The state of one object's backups on one target, such as up to date, overdue or failed.
 
     Attributes:
         target: None if the cluster has no target.
@@ -162,7 +162,7 @@ class Coverage:
         return self.state == "Failed" and bool(self.series.test.error) and not self.series.backup.error
 
     def tenant_message(self, view: View) -> str:
-        """Return `message` for a client that is no administrator, and so cannot change the settings of the server."""
+        """Return the status message for a client that is not an administrator, with a remedy open to that client."""
         subject = self.subject
         project = explicit_project(subject.project)
         if self.message == _NO_TARGET:
@@ -224,7 +224,10 @@ def _effective_schedule(view: View, instance: Instance) -> str:
 
 
 def with_group(view: View, subject: Subject) -> Subject:
-    """Return a subject with its present `group`: its whole stack, and the other instances that have not opted out."""
+    """Return an object to back up, with `group` set to the instances that are now saved in the same backup.
+
+    These are all instances of its stack, and the other instances of its group that have not opted out of backups.
+    """
     if subject.kind != "instance" or view.get(INSTANCES, subject.id) is None:
         return subject
     instance = expand(view, subject.id)
@@ -240,10 +243,11 @@ def with_group(view: View, subject: Subject) -> Subject:
 
 
 def instance_subject(view: View, id: str, instance: Instance, known: dict[str, Mapping[str, str]]) -> Subject:
-    """Return an instance as a subject. An ephemeral one inherits no schedule.
+    """Describe an instance as an object to back up. An ephemeral instance inherits no backup schedule.
 
     Args:
-        known: The groups that have been found in this view, by the ID of each instance. A new one is added.
+        known: A cache of the groups of instances that are backed up together, by the ID of each instance. A newly found
+            group is added.
     """
     schedule = _effective_schedule(view, instance)
     stack = stacks.name_of(instance)
@@ -277,28 +281,29 @@ def _host_path(device: Mapping[str, str]) -> str:
 
 
 def volume_subject(view: View, id: str, pool: str, volume: Volume) -> Subject:
-    """Return a custom volume as a subject."""
+    """Describe a custom volume as an object to back up."""
     schedule = volume.config.get(SCHEDULE) or inherited_schedule(view, volume.project)
     return Subject("volume", id, volume.project, volume.name, volume.member, schedule, pool)
 
 
 def image_subject(view: View, node: Node, project: str, fingerprint: str) -> Subject:
-    """Return an image as a subject."""
+    """Describe an image as an object to back up."""
     available = node.members.reachable() | {node.member}
     member = min((number for number in image_db.member_ids(view, fingerprint) if number in available), default=0)
     return Subject("image", fingerprint, project, fingerprint[:12], member, inherited_schedule(view, project))
 
 
 def configuration_subject(view: View, node: Node) -> Subject:
-    """Return the cluster's database as a subject."""
+    """Describe the cluster's database as an object to back up."""
     leader = node.log.status().leader or 0
     return Subject("configuration", CONFIGURATION, "", CONFIGURATION, leader, value_of(view, 0, SCHEDULE))
 
 
 def all_subjects(view: View, node: Node, *, only_local: bool = False) -> Iterator[Subject | None]:
-    """Yield the subjects, with None for each object that is skipped, so that the loop can be sliced.
+    """Yield all objects that have backups of their own, and None for each object that is skipped.
 
-    A volume that relies on an instance's backups is skipped. That instance is pending until its backup has the volume.
+    The None values let the caller yield to the event loop during a long scan. A volume is skipped if it is backed up as
+    part of an instance. That instance counts as pending until its backup has the volume.
     """
     covered = set()
     known: dict[str, Mapping[str, str]] = {}
@@ -340,7 +345,7 @@ async def _after_failure(due: float, schedule: str, seed: str, outcome: Outcome)
 
 
 class Coverages:
-    """Computes the state of all subjects."""
+    """Computes the backup state, such as up to date or overdue, of every object that is to be backed up."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -349,11 +354,11 @@ class Coverages:
     async def scan(
         self, view: View, projects: Collection[str] | None = None, *, only_local: bool = False
     ) -> AsyncIterator[Coverage]:
-        """Yield the state of each subject on each target.
+        """Yield the state of each object's backups on each target.
 
         Args:
-            projects: Select only the subjects in these projects.
-            only_local: Select only those that this member backs up.
+            projects: Select only the objects in these projects.
+            only_local: Select only the objects that this member backs up.
         """
         member = self._node.member
 
@@ -367,7 +372,7 @@ class Coverages:
             yield coverage
 
     def of_local_instances(self, view: View, ids: Iterable[str]) -> AsyncIterator[Coverage]:
-        """Like `scan`, for those of some instances that this member backs up."""
+        """Yield the backup state of the instances `ids` on each target. Instances of other members are skipped."""
         known: dict[str, Mapping[str, str]] = {}
 
         def subject(id: str) -> Subject | None:

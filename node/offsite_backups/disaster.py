@@ -65,7 +65,11 @@ class DisasterRecovery:
         return await compute(Planner(view if pending else None, mapped, saved, configuration.backup).plan, entries)
 
     async def begin(self, target: Target, before: float, configuration: str) -> Sequence[str]:
-        """Replace this server's database with the backup `configuration`, paused. Return what it could not set up."""
+        """Replace this server's database with the backup whose ID is `configuration`.
+
+        Backups, autostart and fixed addresses stay paused until the recovery is confirmed. Returns the reasons why
+        pools or networks could not be set up.
+        """
         _check_empty(self._node.store.view())
         repository = self._jobs.repository("new", target)
         with naming(target):

@@ -33,7 +33,7 @@ T = TypeVar("T")
 PROGRESS = "backup_progress"
 """The key of an operation's metadata that has its progress."""
 POSTPONED = "Waiting for other long backups. This backup will then start again"
-"""The progress of a job that has given way to shorter jobs."""
+"""The progress text of a long backup that was stopped to let shorter backups run, and that will start again."""
 CACHE = "backup-cache"
 """Subdirectory of the state directory with restic's cache, by target ID."""
 _MAX_QUEUEING = 600.0
@@ -54,7 +54,7 @@ class Session:
 
 
 def check_not_paused(view: View) -> None:
-    """Raise Invalid if a disaster recovery is unconfirmed, so that the repositories still belong to the old cluster."""
+    """Raise Invalid while a disaster recovery is unconfirmed, as the old cluster may still use the repositories."""
     if is_paused(view):
         raise Invalid(
             "This cluster was recovered from backups, and does not write to its backup targets while the old cluster "
@@ -105,7 +105,10 @@ class Jobs:
         return self._node.directory / CACHE / target
 
     def repository(self, id: str, target: Target, job: str = "check") -> Repository:
-        """Return a target's repository. Without a job, it can only be read, created and checked."""
+        """Return the restic repository of a backup target.
+
+        Without the ID of a registered `job`, the repository may only be read, created and checked.
+        """
         proxies = Proxies.from_settings(self._node.settings.get)
         variables = {"HTTP_PROXY": proxies.http, "HTTPS_PROXY": proxies.https, "NO_PROXY": proxies.ignored}
         access = Access(target.location, target.secret.key, target.secret.credentials, target.config, variables)
@@ -116,7 +119,10 @@ class Jobs:
         return f"lxd-node-{self.cluster[:12]}-"
 
     def turn(self, project: str) -> AbstractAsyncContextManager[None]:
-        """Return a project's place in the queue for this member's `backups.concurrency` slots."""
+        """Return a context manager that waits for one of this member's `backups.concurrency` slots, and holds it.
+
+        The slots are shared fairly between projects.
+        """
         queue = self._node.operations.turns.backups
         queue.limits = turns.backup_limits(self._node.settings.number("backups.concurrency"))
         return queue.turn(project, is_tenant=turns.is_tenant(self._node.store.view(), project))

@@ -30,7 +30,10 @@ _APPEND_ONLY = 'If the target is meant to refuse deletions, run "lxd-node backup
 
 
 class Maintenance:
-    """Work on whole targets. Methods raise NodeError, or DriverError if restic is not installed."""
+    """Adds, checks, verifies and prunes backup targets.
+
+    Methods raise NodeError, or DriverError if restic is not installed.
+    """
 
     def __init__(self, node: Node, jobs: Jobs) -> None:
         self._node = node

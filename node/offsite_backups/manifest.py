@@ -35,7 +35,7 @@ DATABASE_TREE = "database"
 FILES_PART = "files"
 MANIFEST_PART = "manifest"
 PARTIAL_PART = "partial"
-"""Marks the first rounds of a disk's backup, which no restore needs."""
+"""The tag value for the intermediate restic snapshots of a disk's backup. No restore needs these snapshots."""
 MANIFEST_VERSION = 2
 """The format of the manifests that this daemon writes, and the newest that it reads."""
 
@@ -71,7 +71,7 @@ class SavedInstance(msgspec.Struct):
 
 
 class SavedVolume(msgspec.Struct):
-    """A custom volume's configuration, and the name of the tree with its files."""
+    """A custom volume's configuration in a backup, and the name under which the backup stores the volume's files."""
 
     id: str
     tree: str
@@ -80,7 +80,7 @@ class SavedVolume(msgspec.Struct):
 
 
 class SavedNetwork(msgspec.Struct):
-    """An overlay that was a stack's own. `config` names the stack, and has the subnets."""
+    """A backed-up overlay that belonged to a stack. `config` names the stack, and has the overlay's subnets."""
 
     name: str
     description: str
@@ -95,7 +95,10 @@ class SavedForward(msgspec.Struct):
 
 
 class SavedImage(msgspec.Struct):
-    """An image's record, and its (name, description) aliases. The trees are named after its parts."""
+    """An image's record in a backup, and its aliases as (name, description).
+
+    Each of the image's files is stored under the name of its part.
+    """
 
     fingerprint: str
     record: Image
@@ -103,11 +106,11 @@ class SavedImage(msgspec.Struct):
 
 
 class SavedObject(msgspec.Struct):
-    """An object that the cluster had when its configuration was saved.
+    """An instance, volume or image that the cluster had when its configuration was backed up.
 
     Attributes:
-        pool: That of a volume. Likewise `location`, the name of its member.
-        excluded: The record of a volume that has opted out, from which a recovery creates an empty one.
+        pool: For a volume, the name of its pool. `location` is the name of its member.
+        excluded: The record of a volume that has opted out of backups. A recovery creates an empty volume from it.
     """
 
     kind: Kind
@@ -143,15 +146,16 @@ class SavedCluster(msgspec.Struct):
 
 
 class Manifest(msgspec.Struct):
-    """The description of a backup's trees.
+    """The description of a backup's contents. The files of each saved volume are called a tree.
 
     Attributes:
         sparse: By tree, the percent-encoded relative paths of the files that are in its archive of sparse files.
         disks: By tree, the size in bytes of its disk, which is stored in segments.
-        sequence: That of the `Backup`, for those who restore without lxd-node.
+        sequence: The backup's sequence number, for people who restore without lxd-node.
         left_out: The instances' volumes that have opted out of backups. They have no tree.
-        others: The other instances of the group of `instance`.
-        networks: The own overlays of the instances' stacks. Likewise `forwards`, and the `acls` that they need.
+        others: The other instances that are saved together with `instance`.
+        networks: The overlays that belong to the instances' stacks. `forwards` has their fixed addresses, and `acls`
+            the ACLs that they need.
     """
 
     instance: SavedInstance | None = None
@@ -196,7 +200,7 @@ class Manifest(msgspec.Struct):
         return part
 
     def select(self, id: str) -> list[SavedVolume]:
-        """Return the volume that has a saved ID, or all if that is ""."""
+        """Return the saved volume with the ID `id` as a list, or all saved volumes if `id` is ""."""
         return [volume for volume in self.volumes if id in ("", volume.id)]
 
     def missing(self) -> list[SavedVolume]:
@@ -236,17 +240,17 @@ def tags(backup: str, part: str) -> list[str]:
 
 
 def sparse_part(tree: str) -> str:
-    """Return the part that has the sparse files of a tree."""
+    """Return the name of the backup part (a restic snapshot) with the sparse files of the saved volume `tree`."""
     return f"sparse-{tree}"
 
 
 def disk_part(tree: str) -> str:
-    """Return the part that has the disk of a tree."""
+    """Return the name of the backup part (one restic snapshot) that holds the disk image of the saved volume `tree`."""
     return f"disk-{tree}"
 
 
 def entry_tag(entry: ListedBackup) -> str:
-    """Return the tag that a manifest's snapshot has."""
+    """Encode a backup's catalogue entry as a restic tag, so that one listing of the repository finds all backups."""
     return "entry=" + base64.urlsafe_b64encode(msgspec.json.encode(entry)).decode()
 
 
@@ -256,7 +260,10 @@ def tag_of(snapshot: Snapshot, name: str) -> str:
 
 
 def entries(snapshots: Sequence[Snapshot]) -> list[ListedBackup]:
-    """Return the `listings` of the complete backups among a repository's snapshots, oldest first."""
+    """Return the complete backups among a repository's restic snapshots, oldest first.
+
+    A backup of several instances is returned once for each instance (see `listings`).
+    """
     present = {(tag_of(snapshot, "backup"), tag_of(snapshot, "part")) for snapshot in snapshots}
     found = {}
     for snapshot in snapshots:
@@ -283,10 +290,13 @@ class SavedBackup:
 
     @classmethod
     async def open(cls, repository: Repository, id: str) -> "SavedBackup":
-        """Read a backup's manifest. Its `instance` is the one that lists the backup with this ID.
+        """Open the backup `id` by reading its manifest.
+
+        A backup of several instances has an ID for each of them. The manifest's `instance` is the instance that `id`
+        stands for.
 
         Raises:
-            NodeError: A newer version has written it.
+            NodeError: A newer version of lxd-node has written the backup.
         """
         text = await repository.read(tags(id, MANIFEST_PART), f"/{FILE}")
         with suppress(msgspec.DecodeError):
@@ -298,7 +308,7 @@ class SavedBackup:
         raise NodeError(f"Backup {id} is in a format that this version cannot read. Upgrade lxd-node")
 
     async def restore_tree(self, tree: str, target: Path, path: str = "") -> None:
-        """Restore a tree, or only the relative `path` in it, into an empty directory."""
+        """Restore the files of the saved volume `tree`, or only the relative `path` in it, into an empty directory."""
         names = [os.fsdecode(unquote_to_bytes(name)) for name in self.manifest.sparse.get(tree, ())]
         if names := [name for name in names if not path or f"{name}/".startswith(f"{path}/")]:
             await sparse_files.restore(self.repository, tags(self.id, sparse_part(tree)), target, names)

@@ -1,14 +1,16 @@
 """Restore instances, custom volumes and images from off-site backups, on this member.
 
-A restore is a saga that holds the locks of its instances and volumes throughout. It first creates what is new, and
-receives the files of what exists into stages. One write of its intent record then decides it: before that, a failure or
-a crash deletes all this, and afterwards the stages replace the present files.
+A restore is a crash-safe operation of several steps (a saga), and holds the locks of its instances and volumes
+throughout. It first creates the objects that are new, and downloads the files of existing objects into temporary
+volumes. A single write to a local file then commits the restore. Before that write, a failure or a crash deletes
+everything that was created. After it, the downloaded files replace the present files.
 
 The restore of a whole stack also stops and starts its instances, as steps of the same saga. So after a failure or a
 crash, either the old stack runs again or the restored one does, and never a mixture of the two.
 
-The configuration in a backup is trusted, because only the holders of the key can write one. It is still subject to the
-limits and restrictions of the project that receives it. The files are unpacked in the sandbox.
+The configuration in a backup is trusted, because only someone with the repository's key can write a backup. The
+configuration is still subject to the limits and restrictions of the project that receives it. The files are unpacked in
+the sandbox.
 """
 
 import os

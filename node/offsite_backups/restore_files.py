@@ -60,7 +60,7 @@ _MAX_PATH = 4000
 
 @dataclass(frozen=True)
 class Source:
-    """A relative path in a tree of a backup, and the ID map of that tree's files."""
+    """Where a file is in a backup: the saved volume (tree), the relative path in it, and the ID map of its files."""
 
     tree: str
     path: str
@@ -322,14 +322,20 @@ def _check_may_use_volumes(options: RestoreOptions) -> None:
 
 
 def mount_points(backup: SavedBackup, options: RestoreOptions) -> list[str]:
-    """Return the sorted paths at which the saved instance had the volumes of its backup, unless one is selected."""
+    """Return the sorted paths at which the backed-up instance had mounted the custom volumes that are in the backup.
+
+    The list is empty if `options` select a single volume.
+    """
     instance = None if options.volume else backup.manifest.instance
     attached = [disk for volume in backup.manifest.volumes if instance for disk in instance.disks_of(volume).values()]
     return sorted(map(_mount_point, attached))
 
 
 def locate_saved(backup: SavedBackup, options: RestoreOptions, path: str) -> Source:
-    """Return where a backup has a path. Raises NodeError if it has no files there, or the client may not read them."""
+    """Return which saved volume of a backup contains `path`, and where in that volume.
+
+    Raises NodeError if the backup has no files there, or if the client may not read them.
+    """
     instance = backup.manifest.instance
     if instance is None and not backup.manifest.volumes:
         raise Invalid("Only the backups of instances and volumes have single files")

@@ -130,13 +130,13 @@ class RestoreOptions:
 
 @dataclass(frozen=True, kw_only=True)
 class Existing:
-    """The present volume that stands where a saved one would go.
+    """An existing volume that has the name under which a volume from a backup would be restored.
 
     Attributes:
         is_same: It is the volume that was saved.
         is_own: An instance that is being restored in place attaches it.
         others: The names of the other instances that attach it.
-        elsewhere: The name of its member if that is not the one of the restore, or "".
+        elsewhere: The name of its member if the restore runs on another member, or "".
     """
 
     id: str
@@ -150,7 +150,7 @@ class Existing:
 
     @property
     def label(self) -> str:
-        """The volume's name as the command takes it."""
+        """The volume's name in the form POOL/NAME, as `lxd-node backup restore` takes it."""
         return f"{self.pool}/{self.record.name}"
 
     @property
@@ -222,7 +222,7 @@ class Plan:
         return [instance.id for instance in self.instances if instance.is_replaced]
 
     def with_fate(self, *fates: Fate) -> list[PlannedVolume]:
-        """Return the volumes that have one of the fates."""
+        """Return the volumes whose planned action is one of `fates`, such as `create` or `overwrite`."""
         return [volume for volume in self.volumes if volume.fate in fates]
 
     def changes(self, location: str, keeps_snapshot: bool) -> list[RestoreChange]:
@@ -391,7 +391,10 @@ def _exists_error(existing: Existing, options: RestoreOptions) -> str:
 
 
 def describe(view: View, member: int, project: str, id: str, own: Collection[str], *, is_same: bool) -> Existing:
-    """Describe the volume `id` for a restore into a project on a member. `own` has the restored instances' IDs."""
+    """Describe the existing volume `id`, which a restore into `project` on `member` would overwrite or attach.
+
+    `own` has the IDs of the instances that are being restored.
+    """
     pool, record = volumes_db.locate(view, id)
     users = list(disks.users(view, id))
     others = {user.name if user.project == project else "another project" for user in users if user.id not in own}

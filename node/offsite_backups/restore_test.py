@@ -63,9 +63,10 @@ class RestoreTests:
         self._restores = restores
 
     async def run(self, found: Found, config: Mapping[str, str], operation: Operation) -> None:
-        """Test a backup of an instance, and record the result if the command is the instance's own.
+        """Test a backup of an instance, and record the result if the test ran the instance's configured test command.
 
-        The caller holds a turn of `restore_tests`. A slot for backups is taken only while the data is restored.
+        The caller must hold a slot of the queue `restore_tests`. A slot for backups is taken only while the data is
+        restored.
 
         Args:
             config: The `backups.test.*` keys.

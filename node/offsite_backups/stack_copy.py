@@ -30,9 +30,9 @@ def renamed(name: str, stack: str, new: str) -> str:
 
 
 def network_for(saved: SavedNetwork, stack: str, new: str) -> SavedNetwork:
-    """Return the name of the overlay that replaces a saved overlay in the copy `new` of `stack`.
+    """Return the overlay that takes the place of a saved overlay when `stack` is restored as a copy named `new`.
 
-    The name has at most 15 characters.
+    The name of the new overlay has at most 15 characters.
     """
     if stack == new:
         return saved

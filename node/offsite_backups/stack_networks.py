@@ -184,9 +184,10 @@ def with_ports_of_stack(
     yielding: Collection[str],
     stopped: Collection[str],
 ) -> NetworkPlan:
-    """Return the plan for a whole stack, in which the restored services get their ports back from the stack's others.
+    """Extend the plan for restoring a whole stack, so that each service gets its forwarded ports back.
 
-    A port or a forward that has been removed since the backup returns only with a service that is created again.
+    Since the backup, a port may have passed to another instance of the stack. A port or a forward that has been removed
+    since the backup returns only with a service that is created again.
 
     Args:
         names: The names of all restored instances, by their saved names.
@@ -288,7 +289,10 @@ def _renumber(tx: Tx, planned: NetworkPlan, member: int) -> list[str]:
 
 
 def add_forward(tx: Tx, planned: NetworkPlan, saved: SavedForward) -> None:
-    """Create a forward of a plan, or add its entries to the present forward as far as `_is_replaceable` allows."""
+    """Restore a network forward from a backup: create it, or add the saved targets to the forward that exists.
+
+    An existing target is replaced only where `_is_replaceable` allows that.
+    """
     project = planned.project
     network = tx.get_by_name(NETWORKS, saved.network, project)[0]
     find_instance = partial(instance_db.find, tx, project)
@@ -364,7 +368,10 @@ class NetworkRestores:
                 await self._networks.await_applied(id)
 
     async def add_forwards(self, planned: NetworkPlan, requestor: str) -> list[str]:
-        """Give the restored instances their fixed addresses. Return a sentence for each that has been taken since."""
+        """Give the restored instances their fixed addresses back.
+
+        Returns an error message for each address that could not be restored, for example because it is now in use.
+        """
         problems = []
         for saved in planned.forwards:
             try:

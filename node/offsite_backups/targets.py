@@ -179,7 +179,7 @@ def _put(tx: Tx, id: str, target: Target) -> None:
 
 
 def remove(tx: Tx, name: str) -> str:
-    """Delete a target and return its ID. Its catalogue is left to `deletions_of_orphans`."""
+    """Delete a backup target and return its ID. `deletions_of_orphans` later deletes its backups' records."""
     id, _target = tx.get_by_name(TARGETS, name)
     if (recovery := tx.get(RECOVERY, PENDING)) and recovery.target == id:
         raise Invalid(f'A disaster recovery from "{name}" is in progress. Finish it first: lxd-node backup recover')
@@ -199,13 +199,16 @@ def all_series(view: View) -> Iterator[Series]:
 
 
 def deletions_of_orphans(view: View) -> Iterator[partial[None] | None]:
-    """Yield one item per series: a transaction function that deletes it if its target is gone, or else None."""
+    """Yield transaction functions that delete the backup records of targets which have been removed.
+
+    For each series of backups whose target still exists, None is yielded, so that the caller can pause a long scan.
+    """
     for series in all_series(view):
         yield None if view.get(TARGETS, series.target) else partial(delete_series, series=series)
 
 
 def delete_series(tx: Tx, series: Series) -> None:
-    """Delete a series and the records of its backups."""
+    """Delete the database records of one object's backups on one target. The repository is not changed."""
     for id in list(tx.raw_records(BACKUPS.name, series.key)):
         tx.delete(BACKUPS, id, series.key)
     tx.delete(SERIES, series.key, series.project_id)

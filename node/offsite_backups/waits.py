@@ -17,7 +17,10 @@ _CLEANUP_INTERVAL = 600.0
 
 
 class Waits:
-    """The waits that this member has noticed. The member that backs up an object records the object's wait."""
+    """Tracks since when each scheduled object has lacked a complete backup, so that it can be reported as overdue.
+
+    The member that backs up an object writes that time to the database.
+    """
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -27,10 +30,10 @@ class Waits:
         self._wakeup = Wakeup()
 
     def since(self, view: View, series: Series, last: Backup | None, now: float, *, is_own: bool) -> float:
-        """Return the Unix time since which a series has lacked a sufficient backup.
+        """Return the Unix time since which an object has lacked a complete backup on a target.
 
         Args:
-            last: The newest backup of the series, which is insufficient. A further one begins a new wait.
+            last: The object's newest backup, which is not sufficient. Another insufficient backup restarts the time.
             is_own: This member backs up the object.
         """
         last_id = last.id if last else ""
@@ -43,7 +46,7 @@ class Waits:
         return since
 
     def end(self, view: View, series: Series, *, is_own: bool) -> None:
-        """Note that a series has a sufficient backup, or no schedule."""
+        """Note that an object no longer lacks a backup on a target: it has a complete backup, or no schedule."""
         self._noticed.pop(series.key, None)
         if is_own and (view.get(WAITS, wait_key(series), series.subject) or series.key in self._unrecorded):
             self._request(series, None)
@@ -53,7 +56,10 @@ class Waits:
         self._wakeup.set()
 
     def task(self) -> Task:
-        """Return the background task that records waits, and forgets those of deleted objects and targets."""
+        """Return the background task that records since when objects have lacked a backup.
+
+        The task also deletes those records for deleted objects and removed targets.
+        """
         return Task(
             "offsite-waits",
             self._step,

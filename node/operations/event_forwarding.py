@@ -28,7 +28,10 @@ from lxdnode.raft.node import RaftNode
 logger = structlog.get_logger(__name__)
 
 LINGER = 60.0
-"""Seconds to keep feeds open after the last client disconnects, since another `lxc` command often follows."""
+"""Seconds to stay subscribed to the other members' events after the last client disconnects.
+
+Another `lxc` command often follows, and can then reuse the connections.
+"""
 READY_LIMIT = 5.0
 """Maximum seconds that a forwarded 202 response waits for the event feed from its member."""
 _ACCEPT_LIMIT = 4.0

@@ -94,10 +94,12 @@ class Listener:
                 self._receive.receive_nowait()
 
     def select(self, message: dict[str, Any], author: str = "") -> dict[str, Any] | None:
-        """Return an event as this listener gets it, or None. Log messages and gaps belong to no project.
+        """Return an event in the form that this listener may see, or None if the event is hidden from the listener.
+
+        Log messages, and notices of missing events, belong to no project.
 
         Args:
-            author: The creator of the operation, for an operation event. Members need it for their own listeners.
+            author: The creator of the operation, for an operation event. Other members need it for their own listeners.
         """
         if self.project is not None and message.get("project", self.project) != self.project:
             return None

@@ -58,7 +58,10 @@ class JournalEntry(msgspec.Struct):
 
 
 class Journal:
-    """The journal in a state directory. `project_id` returns the current ID of a project name, or None."""
+    """The file in the state directory that keeps the outcomes of operations across restarts.
+
+    `project_id` returns the current ID of a project name, or None.
+    """
 
     def __init__(self, directory: Path, project_id: Callable[[str], str | None]) -> None:
         self._path = directory / FILE_NAME
@@ -111,7 +114,7 @@ class Journal:
         return self._check_projects([entry])[0] if entry else None
 
     async def listed(self) -> list[JournalEntry]:
-        """Return the entries of the long and the failed operations."""
+        """Return the saved outcomes of the operations that took long or failed. Only these appear in lists."""
         return self._check_projects(list((await compute(self._read, b'"is_listed":true')).values()))
 
     def _check_projects(self, entries: list[JournalEntry]) -> list[JournalEntry]:

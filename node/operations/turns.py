@@ -61,7 +61,10 @@ class Limits:
 
 OPERATIONS = Limits(per_project=4, own=1, shared=8)
 TRANSFERS = Limits(per_project=8, own=8)
-"""The limits for sending and receiving migrations. They use no shared slots, because the other server sets the pace."""
+"""The concurrency limits for sending and receiving migrations.
+
+Migrations are limited only per project, and not for the whole member, because the other server sets their pace.
+"""
 RESTORE_TESTS = Limits(per_project=1, own=1)
 SCHEDULED = Limits(per_project=4, shared=4)
 """The limits for scheduled snapshots, which apply separately to instances and to volumes."""
@@ -75,11 +78,11 @@ def backup_limits(concurrency: int) -> Limits:
 
 @dataclass(eq=False)
 class Turn:
-    """One piece of heavy work that is waiting or running in a `Queue`.
+    """One piece of expensive work, such as a copy or a backup, that is waiting or running in a `Queue`.
 
     Attributes:
-        pauses: The number of the work's tasks that are waiting for something that a tenant controls.
-        waits: The number of the work's tasks that are waiting, either for a tenant or for other work.
+        pauses: The number of the work's tasks that are waiting for something that a restricted client controls.
+        waits: The number of the work's tasks that are waiting, either for such a client or for other work.
     """
 
     project: str
@@ -91,7 +94,7 @@ class Turn:
 
 
 def may_start(limits: Limits, running: Collection[Turn], turn: Turn) -> bool:
-    """Return whether `limits` allow `turn` to start, given the turns that are `running` in its lane."""
+    """Return whether the concurrency `limits` let the queued work `turn` start beside the `running` work."""
     running = [other for other in running if other.lane == turn.lane]
     tenants = [other for other in running if other.is_tenant]
     active = Counter(other.project for other in tenants if not other.pauses)
@@ -105,7 +108,10 @@ def may_start(limits: Limits, running: Collection[Turn], turn: Turn) -> bool:
 
 
 class Queue:
-    """Queues one kind of heavy work on this member. A change of `limits` applies when work next arrives or ends."""
+    """Limits how many pieces of one kind of expensive work, such as backups, run at once on this member.
+
+    A change of `limits` applies when work next arrives or ends.
+    """
 
     def __init__(self, limits: Limits) -> None:
         self.limits = limits
@@ -117,12 +123,12 @@ class Queue:
     async def turn(
         self, project: str, *, is_tenant: bool = True, on_wait: Callable[[], None] = lambda: None
     ) -> AsyncIterator[None]:
-        """Wait until heavy work of `project` may run, and count the block as that work.
+        """Wait until the concurrency limits let a piece of `project`'s work start, and count the block as that work.
 
-        Do not nest the turns of one queue.
+        Do not nest two such blocks of the same queue.
 
         Args:
-            on_wait: Called first if the turn is not granted at once.
+            on_wait: Called first if the work cannot start at once.
 
         Raises:
             OperationCancelled: A client has cancelled the current operation while it waited.
@@ -142,7 +148,10 @@ class Queue:
             self.leave(turn)
 
     def join(self, project: str, *, is_tenant: bool = True) -> Turn:
-        """Queue a turn, which is granted at once if the limits allow. The caller must always call `leave`."""
+        """Add a piece of work to the queue, and let it start at once if the limits allow.
+
+        The caller must always call `leave` afterwards.
+        """
         turn = Turn(project, is_tenant)
         self._enqueue(turn)
         return turn
@@ -152,14 +161,14 @@ class Queue:
         self._grant()
 
     def change_lane(self, turn: Turn) -> None:
-        """Give up a granted turn's slot, and ask for a slot in the next lane."""
+        """Move running work to the lane for longer work: free its slot, and queue it for a slot in the next lane."""
         self._running.remove(turn)
         turn.lane += 1
         turn.granted = trio.Event()
         self._enqueue(turn)
 
     def leave(self, turn: Turn) -> None:
-        """End a turn, or stop waiting for it."""
+        """Remove a running or waiting piece of work from the queue, so that other work can start."""
         if turn.granted.is_set():
             self._running.remove(turn)
         else:
@@ -198,14 +207,14 @@ _held: ContextVar[tuple[Queue, Turn]] = ContextVar("turn")
 
 
 async def restartable(work: Callable[[], Awaitable[T]], on_wait: Callable[[], None] = lambda: None) -> T:
-    """Run work of unknown duration in the current turn, without letting it hold up shorter work.
+    """Run queued work of unknown duration, such as a backup, without letting it hold up shorter work.
 
-    If the work takes too long for its lane and the next lane is full, the work is stopped and begun again later. The
-    work runs as a `cancellation.step`.
+    Work that exceeds its time moves to the lane for longer work. If that lane is full, the work is stopped, and starts
+    again when the lane has room. The work runs as a `cancellation.step`.
 
     Args:
         work: It may be stopped in its `interruptible` blocks, and is then called again.
-        on_wait: Called after such a stop, before the wait for the next turn.
+        on_wait: Called after such a stop, before the work waits for its next slot.
 
     Raises:
         OperationCancelled: A client has cancelled the current operation.
@@ -247,7 +256,10 @@ async def _change_lanes(queue: Queue, turn: Turn, step: Cancellation) -> None:
 
 @contextmanager
 def waiting_for_others() -> Iterator[None]:
-    """Exclude the block from the running time after which the current task's heavy work must change lanes."""
+    """Do not count the block towards the running time of the current queued work, because it only waits for other work.
+
+    The running time decides when `restartable` moves the work to the lane for longer work.
+    """
     held = _held.get(None)
     turn = held[1] if held else Turn("", is_tenant=False)
     turn.waits += 1
@@ -258,7 +270,7 @@ def waiting_for_others() -> Iterator[None]:
 
 
 class Turns:
-    """The queues for the heavy work that clients can ask of this member."""
+    """This member's queues for expensive work that clients request, such as copies and migrations."""
 
     def __init__(self) -> None:
         self.operations = Queue(OPERATIONS)
@@ -267,9 +279,9 @@ class Turns:
         self.restore_tests = Queue(RESTORE_TESTS)
 
     def begin_transfer(self, project: str) -> Turn:
-        """Admit one side of a migration at once and return its turn, or raise OverBudget.
+        """Take a slot for sending or receiving a migration, or raise OverBudget if the project has no free slot.
 
-        A transfer cannot wait in the queue. The other server would time out, or would hold the turn that a transfer in
+        A transfer cannot wait in the queue. The other server would time out, or would hold the slot that a transfer in
         the opposite direction needs.
         """
         turn = self.transfers.join(project)
@@ -288,14 +300,14 @@ def is_client_restricted() -> bool:
 
 
 def is_tenant(view: View, project: str) -> bool:
-    """Return whether work in `project` counts as a tenant's, because the project or the current client is restricted.
+    """Return whether the per-project concurrency limits apply to work in `project`.
 
-    Use this for work that may also run on a schedule.
+    They apply if the project or the current client is restricted. Use this for work that may also run on a schedule.
     """
     record = find_project(view, project)
     return is_client_restricted() or (record is not None and record.has("restricted"))
 
 
 def waiting_for_guest() -> AbstractContextManager[None]:
-    """Return a context in which a tenant's heavy work frees its shared slot, because it is waiting for a guest."""
+    """Return a context for waiting on a guest, in which a restricted project's work frees its slot for others."""
     return locks.while_waiting.get()()

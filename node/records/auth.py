@@ -67,7 +67,7 @@ class IdentityRecord(Record, frozen=True):
 
 
 class Invitation(Record, frozen=True):
-    """An unused link with which a person sets the credentials of an account. `Login` documents the attributes."""
+    """An unused link with which a person sets the password of an account. The attributes are the same as in `Login`."""
 
     secret_hash: str
     expires_at: float
@@ -124,7 +124,7 @@ class ProviderGroup(Record, frozen=True):
 OIDC = "oidc"
 PASSWORD = "password"
 TLS = "tls"
-"""The authentication methods, which are the groups of `IDENTITIES`."""
+"""The names of the authentication methods. The records in the table `IDENTITIES` are grouped by method."""
 IDENTITIES = Table("identities", IdentityRecord)
 CREDENTIALS = Table("credentials", Credentials)
 GROUPS = Table("auth-groups", Group, "group")

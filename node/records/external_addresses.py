@@ -1,7 +1,7 @@
-"""Database records of load balancers, and of the members that hold external addresses.
+"""Database records of load balancers, and of which member answers for each fixed address.
 
-An external address, which the manual calls a fixed address, is the listen address of a forward or load balancer on an
-overlay. One member at a time answers for the address on the LAN. That member is called its holder.
+A fixed address is the listen address of a forward or load balancer on an overlay. Identifiers in the code call it an
+external address. One member at a time answers for the address on the LAN. That member is called its holder.
 """
 
 from collections.abc import Iterator
@@ -27,7 +27,7 @@ class LoadBalancer(Record, frozen=True):
 
 
 class Holding(Record, frozen=True):
-    """Database record of the member that may answer for an external address, keyed by that address.
+    """Database record of the member that may answer for a fixed address, keyed by that address.
 
     The record stays after the forward or load balancer is deleted, until the holder has withdrawn the address.
 
@@ -50,12 +50,12 @@ class Holding(Record, frozen=True):
     rerouted_at: float = 0.0
 
     def vacated(self) -> "Holding":
-        """Return this record without a holder and without a pending move."""
+        """Return a copy of this record in which no member has the address, and no move is pending."""
         return Holding(network=self.network, rerouted_at=self.rerouted_at)
 
 
 class Reach(Record, frozen=True):
-    """Database record of how a member could announce an external address, grouped by address and keyed by member ID.
+    """Database record of how a member could announce a fixed address, grouped by address and keyed by member ID.
 
     Attributes:
         interface: The host's interface in the address's subnet, or "".
@@ -80,7 +80,7 @@ REACH = Table("external_address_reach", Reach)
 
 
 class Service(NamedTuple):
-    """The forward or load balancer of an external address. `revision` is the log index of its last change."""
+    """The forward or load balancer of a fixed address. `revision` is the log index of its last change."""
 
     network: Network
     record: Forward | LoadBalancer
@@ -122,7 +122,7 @@ class Service(NamedTuple):
 
 
 def find_service(view: View, address: str) -> Service | None:
-    """Return the forward or load balancer of an external address in canonical form, or None."""
+    """Return the forward or load balancer of a fixed address in canonical form, or None."""
     holding = view.get(HOLDINGS, address)
     if holding is None or (network := view.get(NETWORKS, holding.network)) is None:
         return None
@@ -139,7 +139,10 @@ def services(view: View) -> Iterator[Service]:
 
 
 def binding_reference(key: str) -> str:
-    """Return the target under which the reference index lists the forwards that are bound to an instance."""
+    """Return the key under which the database's reference index lists the forwards that target an instance.
+
+    `key` is the instance's ID or UUID.
+    """
     return f"bound:{key}"
 
 
@@ -170,7 +173,10 @@ class FixedAddress(NamedTuple):
 
 
 def fixed_addresses(view: View, instance: str) -> list[FixedAddress]:
-    """Return the forwards that are bound to the instance with an ID, sorted by address. This scans nothing."""
+    """Return the fixed addresses that lead to the instance with the ID `instance`, sorted by address.
+
+    This uses an index, and does not scan the forwards.
+    """
     found = []
     for _network, record in bound_forwards(view, instance):
         keys = [key for key, binding in record.bindings.items() if binding.instance == instance]
@@ -181,10 +187,10 @@ def fixed_addresses(view: View, instance: str) -> list[FixedAddress]:
 
 
 def holding_of(view: View, address: str) -> Holding:
-    """Return the record of an external address, or an empty one."""
+    """Return the record of which member answers for a fixed address, or an empty record if there is none."""
     return view.get(HOLDINGS, address) or Holding()
 
 
 def has_leased_addresses(view: View, member: int) -> bool:
-    """Return whether a member holds an external address under its lease."""
+    """Return whether a member has a fixed address that it must give up when its failover lease runs out."""
     return any(holding.member == member and holding.is_leased for _address, holding in view.all(HOLDINGS))

@@ -20,7 +20,7 @@ from lxdnode.node.store.tables import Record, Table, Tx, View
 FAILING_OVER = "failover"
 """The `operation` of an instance in the phase `moving` whose new member has yet to create or activate its volumes."""
 OLD_REPLICA = "replica"
-"""The `copy` of a handover that starts the target's replica although it is outdated."""
+"""The value of `Handover.copy` when an administrator has chosen to fail over to a replica although it is outdated."""
 MARKER = "-diverged-"
 """The text between the original name and the time, in the name of a volume that a failover has left behind."""
 _CLOCK_DRIFT = 1.02
@@ -28,7 +28,7 @@ _CLOCK_DRIFT = 1.02
 
 
 class Lease(Record, frozen=True):
-    """Database record of a member's right to run protected instances and hold external addresses, keyed by member ID.
+    """Database record of a member's right to run protected instances and hold fixed addresses, keyed by member ID.
 
     Attributes:
         token: Random value that identifies one acquisition.
@@ -59,26 +59,27 @@ class Lease(Record, frozen=True):
 
     @property
     def longest_remainder(self) -> float:
-        """Seconds from the last possible renewal until the member has certainly killed its protected instances.
+        """Seconds after the last possible renewal of its lease by which a member has certainly killed its instances.
 
-        The time is as measured by another member's clock.
+        After that time, as measured by another member's clock, its protected instances can safely start elsewhere.
         """
         return self.duration * _CLOCK_DRIFT + self.grace
 
 
 class Handover(Record, frozen=True):
-    """Database record of the request to fail over one instance, whatever its member's lease, keyed by instance ID.
+    """Database record of a request to fail over one instance while its member may still be up, keyed by instance ID.
 
-    While it is pending, the member `source` does not start the instance. The member `target` takes over once `source`
-    has confirmed the kill, or its lease has expired. Each instance of a group has a record, with the same `token`.
+    While the request is pending, the member `source` does not start the instance. The member `target` takes over once
+    `source` has confirmed that it has killed the instance, or once the lease of `source` has expired. Instances that
+    fail over together each have a record, with the same `token`.
 
     Attributes:
         token: Random value that identifies this request. A confirmation is valid for no other.
         reason: Why the instance fails over, as a clause.
         accepts_loss: Go ahead even if the replica cannot be brought up to date.
-        error: Why the handover was aborted, or "" while it is pending.
+        error: Why the request was aborted, or "" while it is pending.
         copy: What an administrator has chosen to start for lack of a replica: `OLD_REPLICA`, the key of the target's
-            diverged data, or "". With such a choice, the handover waits for the lease to expire.
+            diverged data, or "". With such a choice, the failover waits for the lease to expire.
         volumes: IDs of the instance's replicated volumes at the time of the request.
         full_pool: The name of the pool that the instance leaves by itself because it is full, or "".
     """
@@ -188,7 +189,7 @@ class Replica(Record, frozen=True):
 
     @property
     def serves_failover(self) -> bool:
-        """Whether the replica is on a present or former standby, and is kept for a failover."""
+        """Whether the replica is kept for a failover, on a present or former standby, and not just for a move."""
         return self.state in ("current", "superseded")
 
     @property
@@ -276,7 +277,7 @@ class Divergence(Record, frozen=True):
 
     @property
     def volume_ids(self) -> list[str]:
-        """The IDs of the root volume and the custom volumes."""
+        """The IDs of the root volume and the custom volumes that the failover has left on the old member."""
         return list(by_volume(self.volumes))
 
     def has(self, id: str) -> bool:
@@ -285,9 +286,10 @@ class Divergence(Record, frozen=True):
 
 
 class Takeover(Record, frozen=True):
-    """Database record of a committed failover whose new member has yet to provide the volumes, keyed by a random ID.
+    """Database record of a failover that is decided, but whose new member has yet to set up the volumes.
 
-    That member works on exactly these instances and volumes, whatever is edited meanwhile.
+    The record is keyed by a random ID. The new member works on exactly these instances and volumes, whatever is edited
+    meanwhile.
 
     Attributes:
         member: ID of the new member.
@@ -295,7 +297,8 @@ class Takeover(Record, frozen=True):
         instances: IDs of the instances.
         volumes: The instances' root volumes and custom volumes, each after its snapshots.
         copy: The `Handover.copy` of this failover, which names the data that an administrator chose to start.
-        divergences: The keys of the old member's records, if their volumes may have writes that the replicas lack.
+        divergences: The keys of the old member's `Divergence` records, if their volumes may have writes that the
+            replicas lack.
     """
 
     member: int
@@ -322,7 +325,7 @@ TAKEOVERS = Table("takeovers", Takeover)
 
 
 def takeover_of(view: View, id: str) -> str:
-    """Return the key of the unfinished takeover that includes the instance or volume `id`, or ""."""
+    """Return the key of the unfinished failover (`Takeover`) that includes the instance or volume `id`, or ""."""
 
     def index() -> dict[str, str]:
         return {volume.id: key for key, takeover in view.all(TAKEOVERS) for volume in takeover.volumes}
@@ -331,7 +334,10 @@ def takeover_of(view: View, id: str) -> str:
 
 
 def remove_from_takeovers(tx: Tx, ids: Collection[str]) -> None:
-    """Remove instances and volumes from the takeovers that a failed member has not finished. The rest of each stays."""
+    """Remove instances and volumes from the records of failovers that their new member did not finish before it failed.
+
+    The other instances and volumes in those records stay.
+    """
     for key in {takeover_of(tx.peek, id) for id in ids} - {""}:
         earlier = tx.get(TAKEOVERS, key)
         assert earlier is not None
@@ -344,13 +350,13 @@ def remove_from_takeovers(tx: Tx, ids: Collection[str]) -> None:
 
 
 def pending_handover(view: View, id: str) -> Handover | None:
-    """Return an instance's handover, unless there is none or it was aborted."""
+    """Return the pending request to fail over an instance, or None if there is no request or it was aborted."""
     handover = view.get(HANDOVERS, id)
     return handover if handover and not handover.error else None
 
 
 def handed_over_with(view: View, handover: Handover) -> list[str]:
-    """Return the IDs of the instances whose pending handovers belong to the same request as `handover`."""
+    """Return the IDs of all instances that are to fail over together because of the pending request `handover`."""
     return [id for id, other in view.all(HANDOVERS) if other.token == handover.token and not other.error]
 
 
@@ -365,10 +371,12 @@ def set_replica(tx: Tx, id: str, member: int, replica: Replica, **changed: objec
 
 
 def discard_copies(tx: Tx, id: str, successor: str = "") -> None:
-    """Give up the replicas of a volume that is being deleted, and what moves have left of it.
+    """Mark the other copies of a volume as no longer needed, because the volume is being deleted.
+
+    These are its replicas, and the files that moves have left on other members.
 
     Args:
-        successor: The ID under which the volume lives on, if this ends its move. Otherwise a user has asked for it.
+        successor: The volume's new ID if the deletion only ends its move. Otherwise a user has asked for the deletion.
     """
     for member, replica in replicas_of(tx, id).items():
         if not successor:
@@ -411,11 +419,11 @@ def has_diverged(view: View, member: int, id: str) -> bool:
 
 
 def is_volume_handed_over(view: View, volume: str) -> bool:
-    """Return whether a replicated custom volume belongs to an instance whose handover is pending."""
+    """Return whether a replicated custom volume belongs to an instance with a pending request to fail over."""
     return any(volume in handover.volumes for _id, handover in view.all(HANDOVERS) if not handover.error)
 
 
 def suffix_of(name: str) -> str:
-    """Return the suffix that a volume's name got when it was set aside as diverged data, or "" if it has none."""
+    """Return the suffix that was added to a volume's name when it became diverged data, or "" if the name has none."""
     match = re.search(rf"{MARKER}\d{{8}}-\d{{6}}$", name.partition("/")[0])
     return match[0] if match else ""

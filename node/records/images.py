@@ -182,7 +182,7 @@ class Registry(Record, frozen=True):
 
 
 def image_group(project: str) -> str:
-    """Return the group of a project's records in `IMAGES` and `USES`."""
+    """Return the database group under which a project's records are stored in the tables `IMAGES` and `USES`."""
     return "" if project == DEFAULT_PROJECT else project
 
 

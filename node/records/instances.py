@@ -88,7 +88,10 @@ class Instance(Record, frozen=True):
 
     @property
     def qualified_name(self) -> str:
-        """The name that is unique across projects. Use it for everything on the host, and in the log."""
+        """The instance's cluster-wide name: `PROJECT_NAME`, or just NAME in the default project.
+
+        Use this name for everything on the host, and in the log.
+        """
         return qualify(self.project, self.name)
 
 
@@ -348,7 +351,10 @@ class Expanded:
 
     @property
     def qualified_name(self) -> str:
-        """The name that is unique across projects. Use it for everything on the host, and in the log."""
+        """The instance's cluster-wide name: `PROJECT_NAME`, or just NAME in the default project.
+
+        Use this name for everything on the host, and in the log.
+        """
         return self.record.qualified_name
 
     @property
@@ -386,7 +392,10 @@ def update_error(view: View, id: str, instance: Instance) -> str:
 
 
 def find_qualified(view: View, qualified_name: str) -> str | None:
-    """Return the ID of the instance that has a qualified name, such as that of a volume or a process, or None."""
+    """Return the ID of the instance whose name on the host is `qualified_name`, or None.
+
+    That name is `PROJECT_NAME`, or just NAME in the default project. Volumes and processes are named in this way.
+    """
     project, name = split_qualified(qualified_name)
     return view.find(KIND, name, project)
 
@@ -465,7 +474,7 @@ def profile_users(view: View, profile_id: str) -> Iterator[str]:
 
 
 def owners(keys: Iterable[Key]) -> set[str]:
-    """Return the IDs of the instances that have one of their own records among the database keys `keys`."""
+    """Return the IDs of the instances that the database records with the given `keys` belong to."""
     return {group or name for table, group, name in keys if table in OWN_TABLES}
 
 

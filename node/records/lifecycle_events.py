@@ -76,7 +76,7 @@ def attributed_to(author: str, client: dict[str, str]) -> Iterator[None]:
 
 
 def continue_request() -> None:
-    """Declare that the current task does the work of the request that started it, if a request did."""
+    """Declare that the current background task works for the API request that started it, if a request did."""
     if attribution := _attribution.get(None):
         attribute_to(*attribution[:2])
 

@@ -105,10 +105,10 @@ class Port(Record, frozen=True):
 
 
 class PortIndex(Record, frozen=True):
-    """Database record of an instance's ports, keyed by instance ID.
+    """Database record of the overlays that an instance's NICs are on, keyed by instance ID.
 
     Attributes:
-        networks: The IDs of the ports' overlays, by device.
+        networks: The IDs of the overlays, by device name.
         released: The dynamic addresses that the instance gave up last, newest first, each as `NETWORK DEVICE ADDRESS`.
             If that change is rolled back or reverted, the guest can go on using them.
     """
@@ -138,7 +138,10 @@ class PortCursor(Record, frozen=True):
 
 
 class PortBacklog(Record, frozen=True):
-    """Database record that exists while ports remain to be updated, from the instance ID `next_instance` onwards."""
+    """Database record that exists while a change still has to be applied to the overlay NICs of many instances.
+
+    The work continues at the instance with the ID `next_instance`.
+    """
 
     next_instance: str = ""
 
@@ -366,12 +369,12 @@ def get_acl(view: View, name: str, project: str) -> Acl:
 
 
 def port_key(instance: str, device: str) -> str:
-    """Return the key of a NIC's port, given the ID of its instance."""
+    """Return the database key of the record for an instance's NIC on an overlay. `instance` is the instance's ID."""
     return f"{instance}/{device}"
 
 
 def ports_of(view: View, instance: str) -> dict[str, Port]:
-    """Return the ports of the instance with an ID, by device."""
+    """Return the records of an instance's NICs on overlays, by device name. `instance` is the instance's ID."""
     networks = (view.get(PORT_INDEX, instance) or PortIndex()).networks
     ports = (view.get(PORTS, port_key(instance, device), network) for device, network in networks.items())
     return {port.device: port for port in ports if port}

@@ -94,7 +94,7 @@ class Series(Record, frozen=True):
 
     @property
     def key(self) -> str:
-        """Identifies the series. It is also the group of its records in `BACKUPS`."""
+        """The key that identifies one object's backups on one target. It groups their records in `BACKUPS`."""
         return f"{self.target}:{self.project_id}:{self.subject}"
 
 
@@ -112,7 +112,7 @@ class Wait(Record, frozen=True):
 
 
 def wait_key(series: Series) -> str:
-    """Return the key of a series' record in `WAITS`, within the group of its object."""
+    """Return the key of the `Wait` record that says since when an object has lacked a backup on one target."""
     return f"{series.target}:{series.project_id}"
 
 
@@ -126,7 +126,7 @@ class VolumeRef(Record, frozen=True):
 
 
 class InstanceRef(Record, frozen=True):
-    """An instance in the backup of a group, as it was then."""
+    """One of the instances in a backup of several instances, as it was at the time of the backup."""
 
     id: str = ""
     name: str = ""
@@ -171,9 +171,9 @@ class Backup(Record, frozen=True):
 
 
 def listings(series: Series, backup: Backup) -> list[tuple[Series, Backup]]:
-    """Return the entries under which a stored backup is listed, one for each of its objects.
+    """Return the catalogue entries for a stored backup: one entry for each instance or volume that it is listed under.
 
-    In the backup of a group, all instances but the first list the backup under the ID `ID-NUMBER`.
+    In a backup of several instances, all instances but the first list the backup under the ID `ID-NUMBER`.
     """
     return [
         (
@@ -195,7 +195,10 @@ def stored_id(id: str) -> str:
 
 
 def position_in_group(id: str) -> int:
-    """Return the index in `Backup.group` of the instance that lists a backup under the ID `id`."""
+    """Return which instance of a backup the backup ID `id` stands for, as an index into `Backup.group`.
+
+    A backup of several instances is listed under a different ID for each instance.
+    """
     return int(id.partition("-")[2] or 0)
 
 
@@ -243,12 +246,15 @@ PENDING = "pending"
 
 
 def is_paused(view: View) -> bool:
-    """Return whether this cluster is an unconfirmed recovery, which must not disturb the cluster that it copies."""
+    """Return whether this cluster was recovered from backups, and the old cluster is not yet confirmed to be gone.
+
+    Until then, backups, autostart and fixed addresses are paused, so that they cannot disturb the old cluster.
+    """
     return view.get(RECOVERY, PENDING) is not None
 
 
 def pass_on_waits(tx: Tx, id: str, successor: str) -> None:
-    """Transfer a moved volume's wait for its first backup to the volume's new ID `successor`."""
+    """Keep the time since which a volume has lacked a backup, when a move gives the volume the new ID `successor`."""
     for key, wait in list(tx.all(WAITS, id)):
         tx.delete(WAITS, key, id)
         if not wait.last:

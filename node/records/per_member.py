@@ -114,7 +114,7 @@ class ResourceType(Generic[D]):
     existing_data_key: str = ""
 
     def for_rollback(self, record: D) -> D:
-        """Return a record whose creation is being rolled back, so that members keep the data which predates it."""
+        """Prepare a pool's or network's record for undoing its creation, so that members keep pre-existing data."""
         parts = {
             number: msgspec.structs.replace(part, state="errored")
             for number, part in record.parts.items()

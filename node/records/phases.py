@@ -26,15 +26,15 @@ class Role(StrEnum):
     OWNER = auto()
     """The object stays on this member, or is created or deleted there."""
     NEW_OWNER = auto()
-    """The transaction assigns the object to this member: the commit of a move, or a takeover."""
+    """The transaction assigns the object to this member, at the end of a move or in a failover."""
     BYSTANDER = auto()
-    """The object stays on another member."""
+    """The object belongs to another member than the one that commits the transaction, and stays there."""
     REMOVER = auto()
     """The object's member has been removed from the cluster by force."""
     RESCUER = auto()
     """This member begins to move an instance away from an offline member. Declared with `act_as`."""
     COPY_HOLDER = auto()
-    """This member has received a volume, and its copy replaces the original. Declared with `act_as`."""
+    """This member has received a copy of a volume, which now replaces the original. Declared with `act_as`."""
 
 
 ABSENT = "absent"
@@ -42,7 +42,10 @@ PENDING = "pending"
 CREATED = "created"
 MOVING = "moving"
 TAKEN_OVER = "failing over"
-"""The phase `moving` with the operation `FAILING_OVER`: the new owner does not have the volumes yet."""
+"""The state of an instance that has failed over, but whose new member does not have its volumes yet.
+
+In the instance's record, this is the phase `moving` with the operation `FAILING_OVER`.
+"""
 DELETING = "deleting"
 
 Transitions = Mapping[tuple[str, str], tuple[Role, ...]]
@@ -120,17 +123,20 @@ class _Change:
 
 
 def act_as(tx: Tx, id: str, role: Role) -> None:
-    """Declare a role for an instance or volume that the records do not reveal."""
+    """Declare in which role this member changes an instance or volume, where the records alone do not show that.
+
+    `check_transaction` uses the role to decide whether the member may change the object's phase or owner.
+    """
     tx.roles.add((id, role))
 
 
 def check_transaction(tx: Tx) -> None:
-    """Refuse a transaction that makes a transition which the tables do not allow for its member.
+    """Refuse a transaction that changes an object's phase, member or name in a way that this member may not.
 
     Raises:
-        Superseded: The object belongs to another member, is in another phase, or is a volume in an unfinished takeover.
+        Superseded: The object belongs to another member, is in another phase, or is a volume that is failing over.
         NotFound: The instance or volume of a snapshot no longer exists.
-        Unavailable: The instance is in an unfinished takeover.
+        Unavailable: The instance is failing over.
     """
     after = tx.preview()
     for table, group, id in list(tx.written_keys):

@@ -129,7 +129,7 @@ def explicit_project(project: str) -> str:
 
 
 def split_qualified(qualified: str) -> tuple[str, str]:
-    """Return the (project, name) of a qualified instance name, which may be followed by `/SNAPSHOT`."""
+    """Split an instance's cluster-wide name (`PROJECT_NAME`) into (project, name). `/SNAPSHOT` may follow the name."""
     project, separator, name = qualified.partition("_")
     if not separator or "/" in project or project in ("", DEFAULT_PROJECT):
         return DEFAULT_PROJECT, qualified

@@ -20,7 +20,7 @@ def _with_events(tx: Tx, change: Transaction) -> Transaction:
 
 
 def schema(address_of: Callable[[Member], str]) -> Schema:
-    """Return the schema of a store whose errors show each member at the host:port that `address_of` returns."""
+    """Return the `Schema` that the database store needs. `address_of` gives a member's host:port for error messages."""
 
     def describe_member(view: View, number: int) -> str:
         member = view.get(MEMBERS, str(number))

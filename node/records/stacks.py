@@ -13,12 +13,15 @@ from lxdnode.node.store.tables import View
 
 
 def name_of(instance: Instance) -> str:
-    """Return the name of an instance's stack, or "" if the instance belongs to no stack. A one-off belongs to none."""
+    """Return the name of an instance's stack, or "" if it has none. A container of `compose run` has none."""
     return "" if instance.ephemeral else instance.config.get(STACK, "")
 
 
 def is_one_off(instance: Instance) -> bool:
-    """Return whether an instance is a one-off, as `compose run` creates it (see `instances/one_offs.py`)."""
+    """Return whether an instance is a temporary container that `compose run` has created for a single command.
+
+    See `instances/one_offs.py`.
+    """
     return instance.ephemeral and bool(instance.config.get(STACK))
 
 
@@ -28,7 +31,7 @@ def key_of(instance: Instance) -> tuple[str, str]:
 
 
 def reference(project: str, name: str) -> str:
-    """Return the target under which the reference index lists the instances of a stack."""
+    """Return the key under which the database's reference index lists the instances of a stack."""
     return f"stack:{project}/{name}"
 
 
@@ -53,5 +56,8 @@ def member_of(view: View, project: str, name: str) -> int | None:
 
 
 def is_closed_to(network: Network | None, project: str) -> bool:
-    """Return whether a network belongs to a stack of another project. Projects can share the networks of `default`."""
+    """Return whether `project` may not use a network, because the network belongs to a stack of another project.
+
+    This can happen because projects can share the networks of the project `default`.
+    """
     return network is not None and bool(network.config.get(STACK)) and network.project != project

@@ -181,7 +181,7 @@ class Endpoints:
     # Certificates
 
     async def reconcile_certificate(self, _id: str = "") -> None:
-        """Save and present the cluster key pair from the database if it has changed."""
+        """If the cluster's certificate in the database has changed, save it to disk and use it for TLS."""
         node = self._node
         pair = member_db.cluster_keypair(node.store.view())
         if pair is None:

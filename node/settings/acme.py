@@ -69,7 +69,7 @@ def _parse_environment(text: str) -> dict[str, str]:
 
 
 def apply_change(tx: Tx, changed: Collection[str]) -> None:
-    """Let a failed order be retried at once if ACME keys have changed, or delete the records if ACME is now off.
+    """React to changed `acme.*` keys: retry a failed certificate order at once, or clean up if ACME is now off.
 
     Raises:
         Invalid: The new settings are incomplete.

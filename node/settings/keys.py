@@ -142,7 +142,7 @@ TRASH_RETENTION = "trash.retention"
 IMAGE_COPIES = "cluster.images_minimal_replica"
 DEFAULT_ARCHITECTURE = "images.default_architecture"
 DAEMON_STORAGE = {"storage.backups_volume": "backups", "storage.images_volume": "images"}
-"""The keys that name a volume for a subdirectory of the state directory."""
+"""The server keys that put the member's images or backups on a custom volume instead of in the state directory."""
 
 
 def _server(value: str) -> None:

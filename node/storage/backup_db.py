@@ -44,35 +44,35 @@ class BackupRecords(Generic[B]):
     name_in_use: Callable[[str], NodeError]
 
     def list_backups(self, view: View, owner: str) -> list[tuple[str, B]]:
-        """Return (ID, record) for each of an owner's completed backups, oldest first."""
+        """Return (ID, record) for each completed backup of the instance or volume `owner`, oldest first."""
         completed = (pair for pair in view.all(self.table, owner) if pair[1].phase == "created")
         return sorted(completed, key=lambda pair: (pair[1].created_at, pair[1].name))
 
     def find(self, view: View, owner: str, name: str) -> tuple[str, B]:
-        """Return (ID, record) of an owner's backup by name, or raise NotFound."""
+        """Return (ID, record) of the backup `name` of the instance or volume `owner`, or raise NotFound."""
         for id, backup in self.list_backups(view, owner):
             if backup.name == name:
                 return id, backup
         raise NotFound(self.not_found)
 
     def has(self, view: View, owner: str, name: str) -> bool:
-        """Return whether an owner has a backup of that name, in any phase."""
+        """Return whether the instance or volume `owner` has a backup of that name, even an unfinished one."""
         return any(backup.name == name for _, backup in view.all(self.table, owner))
 
     def next_name(self, view: View, owner: str) -> str:
-        """Return `backupN`, where N is one more than the highest such number among an owner's backups."""
+        """Return the next default backup name for an instance or volume: `backupN`, with N above all numbers in use."""
         matches = (re.fullmatch(r"backup(\d+)", backup.name) for _, backup in view.all(self.table, owner))
         return f"backup{max((int(match[1]) + 1 for match in matches if match), default=0)}"
 
     def check_name_available(self, view: View, owner: str, name: str) -> None:
-        """Raise NodeError unless a name can be given to a backup of an owner."""
+        """Raise NodeError unless `name` is valid and unused among the backups of the instance or volume `owner`."""
         check_name(name)
         record = self.get_owner(view, owner)
         if self.has(view, owner, name):
             raise self.name_in_use(f"{record.name}/{name}")
 
     def check_allowed(self, view: View, owner: str) -> None:
-        """Raise NodeError unless an owner can be backed up now, and its project allows backups."""
+        """Raise NodeError unless the instance or volume `owner` can be backed up now, and its project allows it."""
         restrictions.check_action(view, self.get_owner(view, owner).project, restrictions.BACKUPS)
 
     def reserve(self, tx: Tx, owner: str, id: str, backup: B) -> None:
@@ -95,13 +95,16 @@ class BackupRecords(Generic[B]):
             tx.delete(self.table, id, owner)
 
     def delete_all_records(self, tx: Tx, owner: str) -> None:
-        """Delete all backup records of an owner."""
+        """Delete all backup records of the instance or volume `owner`."""
         for id in sorted(tx.raw_records(self.table.name, owner)):
             tx.delete(self.table, id, owner)
 
 
 def volume_backups_on(view: View, member: int) -> list[tuple[str, str, VolumeBackup]]:
-    """Return (volume ID, backup ID, record) for the backups that a member stores. Their volumes may have left."""
+    """Return (volume ID, backup ID, record) for the volume backups that a member stores.
+
+    The volumes themselves may have moved to other members since.
+    """
     return [
         (volume, id, backup)
         for volume in sorted(view.state.groups(VOLUME_BACKUPS.name))

@@ -25,7 +25,7 @@ logger = structlog.get_logger(__name__)
 
 @dataclass(frozen=True)
 class Replaced:
-    """Deletion reason: the database records a successor of this replica, and that successor is on disk."""
+    """Deletion reason: a newer replica has replaced this replica, and is both on disk and recorded in the database."""
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,10 @@ async def delete_volumes(driver: Driver, volumes: Sequence[Volume], reason: Reas
 async def prune_replicas(
     replicas: Replicas, set_name: str, kept: Collection[str], reason: Reason, volume: Volume | None = None
 ) -> None:
-    """Delete the read-only copies in the replica set `set_name`, except those in `kept`. `volume` is for the log."""
+    """Delete the read-only copies that make up one volume's replica, except for those named in `kept`.
+
+    `set_name` is the storage driver's name for that group of copies. `volume` only names the volume in the log message.
+    """
     if not isinstance(reason, Scratch | Replaced) and set_name in await replicas.sets():
         _log(reason, "a replica", set=set_name, volume=str(volume or "unknown"))
     await replicas.prune(set_name, kept)
@@ -102,7 +105,10 @@ async def restore_volume(
 
 
 async def commit_stage(driver: Driver, staged: Volume, volume: Volume, reason: Reason) -> None:
-    """Replace the files of an instance's volume with those that a refresh or a rebuild has put into `staged`."""
+    """Replace the files of an instance's volume with the new files in the temporary volume `staged`.
+
+    This is the last step of a refresh or a rebuild, and destroys the old files.
+    """
     _log(reason, "the present files of a volume", pool=driver.pool, volume=str(volume))
     await stage_for(driver, volume, staged).commit()
 

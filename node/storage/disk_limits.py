@@ -52,7 +52,10 @@ class DiskLimit:
             raise self._too_large(size, name)
 
     async def check_source(self, origin: Driver, source: Volume, size: int, name: str) -> None:
-        """Raise Forbidden before a local copy, which runs under no quota, if its source is far larger than `size`."""
+        """Raise Forbidden if the source of a local copy is far larger than the `size` of the new volume.
+
+        This is checked in advance, because no quota applies while the copy runs.
+        """
         if size and self.needs_transfer_quota and (await origin.usage(source) or 0) > TRANSFER_QUOTA_FACTOR * size:
             raise self._too_large(size, name)
 
@@ -64,7 +67,10 @@ class DiskLimit:
 
     @asynccontextmanager
     async def filling(self, volume: Volume, size: int) -> AsyncIterator[None]:
-        """Bound what the block can write to a new volume. The caller then sets the quota and calls `check_fits`."""
+        """Limit how much the block can write to a new volume, with a temporary quota.
+
+        Afterwards, the caller sets the final quota and calls `check_fits`.
+        """
         if self.needs_transfer_quota:
             await self._driver.set_quota(volume, TRANSFER_QUOTA_FACTOR * size)
         yield

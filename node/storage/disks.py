@@ -193,7 +193,7 @@ def not_found(view: View, disk: Disk) -> NotFound:
 
 
 def is_moving(holder: Action | None, *, is_shared: bool) -> bool:
-    """Return whether the holder of a volume's lock is copying it away, so that further writes would be lost."""
+    """Return whether the action that holds a volume's lock is a move, so that further writes would be lost."""
     return holder is Action.MOVE_TO_POOL or (holder is Action.MOVE and not is_shared)
 
 
@@ -217,12 +217,12 @@ def check_attachable(view: View, locks: Locks, attached: Iterable[Disk]) -> None
 
 
 def added(old: Iterable[Disk], new: Iterable[Disk]) -> list[Disk]:
-    """Return the disks of `new` that name a volume which none of `old` names."""
+    """Return the disk devices in `new` that attach a volume which no disk device in `old` attaches."""
     known = {(disk.pool, disk.name) for disk in old}
     return [disk for disk in new if (disk.pool, disk.name) not in known]
 
 
 def lost(old: Iterable[Disk], new: Iterable[Disk]) -> list[Disk]:
-    """Return the disks of `old` whose volumes exist, and are attached by none of `new`."""
+    """Return the disk devices in `old` whose volumes still exist, but are not attached by any disk device in `new`."""
     kept = {disk.volume for disk in new}
     return [disk for disk in old if disk.volume and disk.volume not in kept]

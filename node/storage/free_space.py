@@ -32,7 +32,10 @@ def _levels(space: Space) -> tuple[bool, bool]:
 
 
 class FreeSpace:
-    """Keeps `Members.own_pool_space` current. Shared pools are left out, because they are the same for all members."""
+    """Measures the free space of this member's pools, which is sent to the other members with the heartbeats.
+
+    Shared pools are left out, because they are the same for all members.
+    """
 
     def __init__(self, node: Node, pools: Pools, contents: PoolContents) -> None:
         self._node = node

@@ -40,9 +40,10 @@ async def locked(
 
 
 def hold(node: Node, id: str, action: Action, kind: VolumeKind = "custom") -> AbstractAsyncContextManager[None]:
-    """Return a volume's lock without any check, for work that `locked` would refuse.
+    """Return a context manager that locks a volume without checking its record, unlike `locked`.
 
-    Such work is the creation of a volume, the cleanup after its deletion, and its change of owner in a shared pool.
+    Use this where `locked` would refuse: to create a volume, to clean up after its deletion, and to pass it to another
+    member in a shared pool.
     """
     if kind == "image":  # It has a later rank, because an image is unpacked while custom volumes are locked.
         return node.locks.hold_named(f"image-volume:{id}", action)

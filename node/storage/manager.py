@@ -84,7 +84,7 @@ class Storage(Pools):
         await self.daemon_storage.start()
 
     async def shut_down(self) -> None:
-        """Release the pools that need it, for host shutdown. Failures are logged."""
+        """Release the storage pools that must be released before the host shuts down. Failures are logged."""
         for driver in self.mounted_drivers():
             try:
                 await driver.shut_down()

@@ -52,7 +52,7 @@ class OptimizedTransfer:
         self._scratch = node.directory / "streams"
 
     def format_of(self, pool: str, name: str = "") -> StreamFormat:
-        """Return the stream format `name` for a pool.
+        """Return the send stream format with the given `name`, such as that of btrfs or ZFS, for use with a pool.
 
         The default is the pool's own format, which exists only if `supports_backup` is true.
         """
@@ -227,7 +227,9 @@ class OptimizedTransfer:
 
 
 def newest_common_snapshot(offered: Mapping[str, str], existing: Mapping[str, str]) -> tuple[str, str] | None:
-    """Return the base for the streams of a refresh, by its names on the source and on the target, or None.
+    """Return the newest snapshot that both sides of a refresh have, from which the transfer can be incremental.
+
+    The result is the snapshot's name on the source and its name on the target, or None if there is no such snapshot.
 
     Args:
         offered: The IDs of the source's snapshots by name, oldest first.

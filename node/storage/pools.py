@@ -175,7 +175,7 @@ class Pools(ResourceReconciler[Pool]):
         return driver
 
     def disk_limit(self, pool: str, project: str) -> DiskLimit:
-        """Return the enforcement of a project's disk limit in a mounted pool."""
+        """Return the `DiskLimit` object that enforces a project's disk limit in a mounted pool."""
         return DiskLimit(self._node.store.view(), project, self.driver(pool))
 
     def mounted_drivers(self) -> list[Driver]:

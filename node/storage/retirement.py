@@ -1,9 +1,9 @@
-"""Prove that a volume's original is safe, before another copy of the volume is deleted in its favour.
+"""Confirm that the volume which instances use is safe, before another copy of that volume is deleted.
 
-To retire a copy means to delete it because the original has all of its data. The original is the copy on the member and
-in the pool that the volume's record names. A root volume has its instance's ID and record. An original is never
-retired, and a transaction that retires another copy conflicts with any change of the original's place. So two members
-cannot each delete their copy because the other has one.
+The original is the copy on the member and in the pool that the volume's record names. (A root volume has its instance's
+ID and record.) To retire another copy, such as an old replica, means to delete it because the original has all of its
+data. An original is never retired, and a transaction that retires another copy conflicts with any move of the original.
+So two members cannot each delete their copy because the other has one.
 """
 
 from collections.abc import Callable, Collection
@@ -27,7 +27,7 @@ PATH = "/internal/originals"
 
 
 class NoOriginal(NodeError):
-    """A volume has no record any longer, so the copy that was to be retired may be its last."""
+    """A volume is no longer in the database, so the copy that was to be deleted may be the last copy of its data."""
 
 
 class Original(NamedTuple):
@@ -50,7 +50,10 @@ def _locate(view: View, id: str) -> tuple[VolumeRef, Instance | Volume]:
 
 
 def original_of(view: View, id: str) -> Original | None:
-    """Return the original of the instance or custom volume with an ID, or None if it is gone or being deleted."""
+    """Return the copy of an instance or custom volume that is in use, as opposed to a replica or an old copy.
+
+    Returns None if the instance or volume is gone or is being deleted.
+    """
     with suppress(NotFound):
         volume, record = _locate(view, id)
         if record.phase != "deleting":
@@ -73,7 +76,7 @@ def _originals(view: View, ids: Collection[str]) -> list[Original]:
 
 
 class Retirement:
-    """Asks the member with a volume's original to confirm that it exists, before this member deletes another copy."""
+    """Guards the deletion of a spare copy of a volume: the member with the copy in use must confirm that it has it."""
 
     def __init__(self, node: Node, pools: Pools) -> None:
         self._node = node
@@ -140,7 +143,9 @@ class Retirement:
         response.metadata()
 
     async def confirm(self, volumes: Collection[VolumeRef]) -> None:
-        """Check that volumes exist on this member, in pools that work. A volume is on disk before a record names it.
+        """Confirm to a member that wants to delete its spare copies that this member has the volumes, in working pools.
+
+        A volume is always on disk before a record names it, so a missing volume is an error.
 
         Raises:
             NodeError, DriverError: A volume is missing, or its pool has failed.

@@ -37,7 +37,10 @@ from lxdnode.node.storage.disk_limits import TRANSFER_QUOTA_FACTOR
 
 S = TypeVar("S", Snapshot, VolumeSnapshot)
 Validate = Callable[[Path, str], Awaitable[None]]
-"""Checks and syncs the files of a pass, given their path and the snapshot's name or "". It raises to reject them."""
+"""A function that checks and syncs the received files of a volume or snapshot, and raises to reject them.
+
+It gets the path of the files, and the snapshot's name or "" for the volume itself.
+"""
 _TIME_RESOLUTION = 2e-6
 """Seconds by which a time may be rounded in migrations and backups."""
 _OWN_SCRATCH = f"{SCRATCH}{uuid.uuid4().hex[:8]}-"
@@ -45,7 +48,7 @@ _OWN_SCRATCH = f"{SCRATCH}{uuid.uuid4().hex[:8]}-"
 _abandoned: set[str] = set()
 """The names of those temporary volumes whose deletion has failed."""
 cleanup_due = Wakeup()
-"""Set when `delete_stale` has new work."""
+"""Set when a temporary volume has been left behind, so that `delete_stale` should run."""
 
 
 class Source(Protocol):
@@ -53,10 +56,10 @@ class Source(Protocol):
 
     @property
     def is_incremental(self) -> bool:
-        """Whether a pass can update the files of the previous pass. Otherwise, each pass starts empty."""
+        """Whether the source can send each snapshot as changes to the previous snapshot's files, instead of in full."""
 
     async def transfer(self, stage: Stage, snapshot: str) -> None:
-        """Update the stage to the files of a snapshot, or of the volume if `snapshot` is ""."""
+        """Fill the working volume `stage` with the files of a snapshot, or of the volume if `snapshot` is ""."""
 
 
 async def _sync(path: Path, snapshot: str) -> None:
@@ -109,7 +112,10 @@ class Receiver:
                 previous = target
 
     async def run_pass(self, stage: Stage, snapshot: str) -> None:
-        """Update a stage to the files of a snapshot, or of the volume if `snapshot` is "", and validate them."""
+        """Receive the files of a snapshot into the working volume `stage`, and validate them.
+
+        If `snapshot` is "", the files of the volume itself are received.
+        """
         await self._set_quota(stage.volume, snapshot)
         await self.source.transfer(stage, snapshot)
         async with self.driver.mounted(stage.volume) as path:
@@ -159,7 +165,7 @@ class _EmptyStage(Stage):
 
 @dataclass(frozen=True)
 class LocalSource:
-    """Volumes in the pool `driver` on this member, as a source.
+    """A source for a transfer that reads a volume and its snapshots from the pool `driver` on this member.
 
     Attributes:
         parts: The snapshots by name, and the volume under "".
@@ -200,7 +206,10 @@ class LocalSource:
 
 @dataclass(frozen=True)
 class TarballSource:
-    """A portable backup as a source. `unpack` extracts the named snapshot, or the volume, into an empty directory."""
+    """A source for a transfer that reads a volume and its snapshots from a backup tarball of plain files.
+
+    `unpack` extracts the named snapshot, or the volume, into an empty directory.
+    """
 
     unpack: Callable[[str, Path], Awaitable[None]]
     is_incremental = False
@@ -210,7 +219,10 @@ class TarballSource:
 
 
 async def keep_disk_attribute(driver: Driver, present: Volume, staged: Volume) -> None:
-    """Give a staged disk the btrfs copy-on-write setting of the disk that it replaces. On failure, discard `staged`."""
+    """Give a newly received disk (`staged`) the btrfs copy-on-write setting of the disk that it will replace.
+
+    On failure, the caller must discard `staged`.
+    """
     try:
         async with driver.mounted(present) as path:
             await block_volume_files.current_size(path)  # It must exist.
@@ -284,15 +296,16 @@ async def _copy_files(
 
 
 def has_fixed_sizes(driver: Driver) -> bool:
-    """Return whether a pool's volumes are block devices, which a pass can overflow even if it updates files in place.
+    """Return whether a pool's volumes are block devices of a fixed size, which a transfer can overflow.
 
-    Only a local pass can then be repeated, so an instance from another host passes through a temporary volume.
+    That can happen even if files are updated in place. Only a local copy can then be repeated, so an instance from
+    another host is first received into a temporary volume.
     """
     return driver.name not in QUOTA_DRIVERS
 
 
 def updates_in_place(driver: Driver) -> bool:
-    """Return whether passes into a pool must overwrite a changed file, instead of writing a new one next to it.
+    """Return whether a transfer into a pool must overwrite a changed file, instead of writing a new file next to it.
 
     A block device may have no room for both, and ZFS would count both towards the quota. Files are not overwritten on
     btrfs, because it counts a partly overwritten extent in full.
@@ -320,7 +333,10 @@ async def scratch_volume(driver: Driver, like: Volume) -> AsyncIterator[Volume]:
 
 @asynccontextmanager
 async def temporary_clone(driver: Driver, volume: Volume, freezer: Freezer | None) -> AsyncIterator[Path]:
-    """Yield the path of a copy of a volume in its pool, for which `freezer` stops the instance's writes."""
+    """Yield the path of a temporary copy of a volume, in the same pool.
+
+    `freezer` freezes the instance that uses the volume while needed, so that the copy is consistent.
+    """
     async with _cloned(driver, volume, freezer) as clone, driver.mounted(clone) as path:
         yield path
 

@@ -61,7 +61,7 @@ class TrashVolumes:
             ) from error
 
     async def check_exists(self, id: str, entry: TrashedObject) -> None:
-        """Raise NodeError if an entry's own volume is missing."""
+        """Raise NodeError if the volume of a trash entry is missing from its pool."""
         view = self._node.store.view()
         driver = self._pools.driver(trash.pool_name(view, entry))
         if not await driver.has_volume(volume := volumes_of(view, id, entry)[-1]):

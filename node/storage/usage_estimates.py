@@ -35,7 +35,7 @@ class _Estimate:
 
 
 class UsageEstimates:
-    """Keeps an estimate for each object, by the ID of its record, which stays the same in the trash."""
+    """Keeps the estimated disk usage of each instance and custom volume by its ID, even while it is in the trash."""
 
     def __init__(self, node: Node, pools: Pools) -> None:
         self._node = node

@@ -227,7 +227,10 @@ class VolumeCopies:
     async def create(
         self, target: CopyTarget, content: VolumeContent, on_confirm: Callable[[Tx, str], None] = lambda tx, id: None
     ) -> None:
-        """Create a new volume from `content`. For `on_confirm`, see `Volumes.create_with`."""
+        """Create a new custom volume and its snapshots from `content`.
+
+        `on_confirm` runs in the transaction that marks the volume as created.
+        """
         gained = self._for_target_pool(target, content.snapshots)
 
         async def make(driver: Driver, id: str) -> None:

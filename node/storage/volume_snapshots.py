@@ -52,7 +52,9 @@ CheckIdle = Callable[[str], None]
 
 
 class ShiftIntent(msgspec.Struct):
-    """Intent record for a UID/GID shift in progress, keyed by container or volume ID.
+    """Local record of an unfinished change of file owners to a new ID map, so that it can be completed after a crash.
+
+    The record is keyed by container or volume ID.
 
     Attributes:
         old: Previous ID map, encoded as in the database.
@@ -66,7 +68,9 @@ class ShiftIntent(msgspec.Struct):
 
 
 class RestoreIntent(msgspec.Struct):
-    """Intent record for restoring a custom volume from a snapshot, which is also the last step of a refresh.
+    """Local record of an unfinished restore of a custom volume from a snapshot, for completing it after a crash.
+
+    Such a restore is also the last step of a refresh.
 
     Attributes:
         snapshot: ID of the snapshot to restore.
@@ -147,7 +151,10 @@ class VolumeSnapshots:
             yield self._find(id)
 
     async def prepare_locked(self, ids: Iterable[str], action: Action, *, consistent: bool = True) -> None:
-        """Prepare volumes for work on their files as `locked` does, after the caller has used `Locks.hold_together`."""
+        """Prepare volumes that the caller has already locked for work on their files.
+
+        With `consistent`, an interrupted restore is completed first, as in `locked`.
+        """
         for id in ids:
             volumes_db.check_not_reserved(self._find(id)[1])
             if action is not Action.REPLICATE and is_volume_handed_over(self._node.store.view(), id):
@@ -249,7 +256,10 @@ class VolumeSnapshots:
             raise TooLarge(f"{error}: {advice} first") from None
 
     async def decide_restore(self, id: str, restore: RestoreIntent) -> None:
-        """Write the intent record of a restore that has passed `check_restore`. `clean_up` carries it out."""
+        """Commit to a restore that has passed `check_restore`, by recording it on disk.
+
+        `clean_up` then carries the restore out, even after a crash.
+        """
         await self._node.local_state.put(_RESTORES, id, restore)
 
     async def _finish_restore(self, id: str, requestor: str) -> None:
@@ -295,7 +305,7 @@ class VolumeSnapshots:
             await self._remove(id, lambda snapshot: snapshot.phase != "created", Scratch())
 
     def resume_deletions(self, id: str) -> None:
-        """Take over the unfinished deletions of an earlier daemon process, or of the volume's previous member."""
+        """Resume the deletions of a volume's snapshots that a crash, or a move to this member, has left unfinished."""
         if self._has_incomplete(id):
             self._node.jobs.request(_FINISH_DELETIONS, id, self._finish_deletions)
 

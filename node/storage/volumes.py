@@ -70,7 +70,7 @@ _CHANGES = StateKind("volume-changes", _UpdateIntent)
 
 
 def volumes_with_intents(local_state: LocalState) -> set[str]:
-    """Return the IDs of the custom volumes that have intent records of any kind."""
+    """Return the IDs of the custom volumes that have unfinished work on this host, such as a rename or a restore."""
     return {id for kind in (_RENAMES, _CHANGES, *FILE_INTENTS) for id in local_state.names(kind)}
 
 

@@ -151,7 +151,7 @@ def locate_on_member(view: View, id: str, member: int) -> tuple[str, Volume]:
 
 
 def check_not_in_takeover(view: View, id: str, name: str) -> None:
-    """Raise Superseded if a volume's new member has not finished taking it over, and so may lack the data."""
+    """Raise Superseded if a volume is failing over, because its new member may not have the data yet."""
     if takeover_of(view, id):
         raise volume_failing_over(name)
 
@@ -295,7 +295,7 @@ def check_not_shrunk(volume: Volume, new: Mapping[str, str]) -> None:
 
 
 def check_not_reserved(volume: Volume) -> None:
-    """Raise Invalid if the daemon keeps its images or backups in a volume. They belong to all projects."""
+    """Raise Invalid if the daemon stores its images or backups in a volume, because those belong to all projects."""
     if volume.reserved_by:
         raise Invalid(f'Volume "{volume.name}" is used by the server: unset {volume.reserved_by} first')
 
@@ -390,7 +390,11 @@ def replace_by_copy(tx: Tx, id: str, copy: str) -> None:
 
 
 def check_movable(view: View, pool: str, volume: Volume, new_pool: str, project: str) -> None:
-    """Check a move to a pool and project like `check_renamable`, and that the volume's users could follow it."""
+    """Raise NodeError unless a custom volume can move to another pool and project.
+
+    This makes the checks of `check_renamable`, and checks that the instances which attach the volume could still use
+    it.
+    """
     check_renamable(view, pool, volume)
     if project != volume.project and (users := used_by(view, pool, volume)):
         raise Invalid(f'Cannot move volume "{volume.name}" to another project: first detach it from {", ".join(users)}')

@@ -36,7 +36,7 @@ _TOO_OLD = (
 
 
 def read_watermark(directory: Path) -> AppliedWatermark | None:
-    """Read the applied-index watermark from a state directory.
+    """Read from a state directory the Raft index at which this member last changed the host (the watermark).
 
     Returns None if there is none, or if a power failure interrupted its first write.
     """
@@ -65,7 +65,10 @@ class WatermarkWriter:
 
     @property
     def is_ahead(self) -> bool:
-        """Whether a previous daemon process changed the host at a Raft index that this one has not applied yet."""
+        """Whether the local database is older than the host's state.
+
+        That is the case if an earlier daemon process acted on a Raft entry that this process has not applied yet.
+        """
         stored, log = self._stored, self._store.log
         return stored is not None and stored.identity == log.identity and stored.index > log.state.index
 

@@ -138,16 +138,18 @@ class Store:
         return None
 
     async def confirm(self) -> None:
-        """Wait for a read barrier, before work on the host that must not be based on a stale database.
+        """Confirm with the cluster that the local database is up to date.
+
+        Call this before work on the host that must not be based on outdated records.
 
         Raises:
-            Unavailable: The cluster did not confirm the barrier.
+            Unavailable: The cluster did not confirm that.
         """
         if await self.barrier() is not None:
             raise Unavailable(self.exclusion_reason or _UNCONFIRMED)
 
     async def catch_up(self) -> None:
-        """Wait for a read barrier like `confirm`, but long enough to outlast an election or a busy disk.
+        """Confirm that the local database is up to date, like `confirm`, but wait out an election or a busy disk.
 
         Use this for work that is expensive to repeat.
         """
@@ -235,13 +237,16 @@ class Store:
         self._check_size(tx)
 
     async def dry_run_pure(self, func: Callable[[Tx], T]) -> T:
-        """Like `dry_run`, but return the result of a function that may be slow and meets `evaluate`'s conditions."""
+        """Run a transaction function without committing, like `dry_run`, and return its result.
+
+        The function may be slow, and so may run in a worker thread. It must not use trio or any mutable state.
+        """
         tx, result = await self._open(func, pure=True)
         self._check_size(tx)
         return result
 
     async def evaluate(self, func: Callable[[Tx], T]) -> T:
-        """Return the result of a function of the latest snapshot. Its writes are discarded.
+        """Run a function on the latest database state, and return its result. Its writes are discarded.
 
         A slow function is aborted and run again in a worker thread, so it must not use trio or any mutable state.
         """

@@ -194,7 +194,7 @@ class View:
         return ()
 
     def at(self, state: State) -> "View":
-        """Return a view of exactly `state`, whose reads can be aborted like those of this view."""
+        """Return a view of another database `state`. Like this view, it calls `on_read` before it decodes a record."""
         return View(state, self._on_read)
 
     def raw_record(self, table: str, group: str, name: str) -> RawRecord | None:
@@ -400,7 +400,7 @@ class Tx(View):
         self.put(CLAIMS, resource, Marker(owner=owner), group)
 
     def release(self, group: str, resource: str) -> None:
-        """Release a claim on a unique resource."""
+        """Free a unique resource, such as an IP address, that `claim` has reserved for an owner."""
         self.delete(CLAIMS, resource, group)
 
     def event(self, action: str, source: str, **context: str) -> None:

@@ -1,6 +1,5 @@
-"""The forwards and load balancers of overlays, whose listen addresses belong to the cluster.
+"""Fixed addresses: the listen addresses of the forwards and load balancers of overlays, which belong to the cluster.
 
-Such a listen address is called an external address in the code, and a fixed address in the manual. One member at a
-time, the holder, answers for the address on the LAN and passes its traffic on to the backends, which are instances on
-any member.
+Identifiers in the code call them external addresses. One member at a time, the holder, answers for an address on the
+LAN and passes its traffic on to the backends, which are instances on any member.
 """

@@ -1,4 +1,4 @@
-"""Find the instances behind an external address: their members, and what their own health checks say."""
+"""Find the instances behind a fixed address: which members they are on, and what their health checks say."""
 
 from ipaddress import ip_address
 from typing import NamedTuple
@@ -18,7 +18,7 @@ UNKNOWN = "unknown"
 
 
 def backend_members(view: View, service: Service) -> set[int]:
-    """Return the IDs of the members that have a backend of an external address.
+    """Return the IDs of the members that have a backend of a fixed address.
 
     A backend counts if it is running, or will run again when its host is back.
     """
@@ -32,7 +32,7 @@ def backend_members(view: View, service: Service) -> set[int]:
 
 
 def stopped_targets(view: View, service: Service) -> list[str]:
-    """Return the sorted names of the stopped instances to which an external address is bound."""
+    """Return the sorted names of the stopped instances to which a fixed address is bound."""
     record = service.record
     if not isinstance(record, Forward):
         return []
@@ -49,7 +49,7 @@ def _should_run(view: View, id: str) -> bool:
 
 
 class Vacancy(NamedTuple):
-    """The targets of an external address that lead to no instance.
+    """The targets of a fixed address that lead to no instance.
 
     Attributes:
         message: Describes the first such target, as a phrase to follow the address in a message.
@@ -62,7 +62,7 @@ class Vacancy(NamedTuple):
 
 
 def vacancy(view: View, service: Service) -> Vacancy | None:
-    """Return the targets of an external address that lead to no instance, or None if every target has an instance."""
+    """Return the targets of a fixed address that lead to no instance, or None if every target has an instance."""
     network = holding_of(view, service.address).network
     overlay = service.network.name
     addresses = service.target_addresses

@@ -1,4 +1,4 @@
-"""Transaction functions that reserve external addresses and pass them between members.
+"""Transaction functions that reserve fixed addresses and pass them between members.
 
 node/networks/DESIGN.md, "External addresses", explains why two members never answer for one address.
 """
@@ -24,9 +24,9 @@ _REMOVAL_DELAY = 3.0
 
 
 def why_not_automatic(view: View) -> str:
-    """Return why external addresses do not fail over, or "" if they do.
+    """Return why fixed addresses do not fail over automatically in this cluster, or "" if they do.
 
-    A member holds addresses under its failover lease only if they fail over.
+    Only with automatic failover does a member need its failover lease to answer for an address.
     """
     if not has_three_voters(view):
         return "failover needs a cluster with three voters"
@@ -34,13 +34,19 @@ def why_not_automatic(view: View) -> str:
 
 
 def lease_state(view: View, member: int) -> str:
-    """Return the state of a member's lease, or "" if it has none."""
+    """Return the state of a member's failover lease, or "" if it has none.
+
+    The lease is the member's time-limited permission to run protected instances and to answer for fixed addresses.
+    """
     lease = view.get(LEASES, str(member))
     return lease.state if lease else ""
 
 
 def is_free(view: View, holding: Holding) -> bool:
-    """Return whether another member may take an address, once `Holding.delay` has passed."""
+    """Return whether no member can still claim a fixed address, so that another member may take it.
+
+    The new member must first wait for `Holding.delay` seconds.
+    """
     if not holding.member:
         return True
     if not holding.is_leased or lease_state(view, holding.member) != "expired":
@@ -54,16 +60,16 @@ def url_of(service: Service) -> str:
 
 
 def check_unused(view: View, address: str) -> None:
-    """Raise AlreadyExists if an overlay has a forward or load balancer with a listen address."""
+    """Raise AlreadyExists if any overlay already has a forward or load balancer that listens on `address`."""
     if service := find_service(view, address):
         noun = service.type.replace("-", " ")
         raise AlreadyExists(f"A {noun} for the listen address {address} already exists. Choose another address")
 
 
 def reserve(tx: Tx, network: str, address: str) -> None:
-    """Assign an address that no forward uses to an overlay.
+    """Reserve a fixed address for an overlay. No forward or load balancer may be using the address.
 
-    If a member still answers for the address from an earlier use, that member remains its holder.
+    If a member still answers for the address from an earlier use, the address stays on that member.
 
     Raises:
         Invalid: The address cannot move between members.
@@ -80,16 +86,17 @@ def reserve(tx: Tx, network: str, address: str) -> None:
 
 
 def report(tx: Tx, member: int, reaches: Mapping[str, Reach]) -> None:
-    """Record how a member could announce some addresses."""
+    """Record whether, and on which interface, a member could answer for each of some fixed addresses."""
     for address, reach in reaches.items():
         if tx.get(HOLDINGS, address):
             tx.put(REACH, str(member), reach, address)
 
 
 def claim(tx: Tx, address: str, member: int, revision: int, is_leased: bool) -> bool:
-    """Make a member the holder of an address, or confirm that it is. Return False if it may not answer for it.
+    """Assign a fixed address to a member, or confirm that the member has it. Return False if it may not have it.
 
-    This always writes, so that a release or claim whose outcome the member does not know can no longer commit.
+    The record is always written. An earlier transaction of the member whose outcome is unknown can then no longer
+    commit.
 
     Args:
         revision: The revision of the record on which the member has based its decision.
@@ -109,13 +116,13 @@ def claim(tx: Tx, address: str, member: int, revision: int, is_leased: bool) -> 
 
 
 def update(tx: Tx, address: str, old: Holding, new: Holding) -> None:
-    """Replace the record of an external address with `new`, provided that it still equals `old`."""
+    """Replace the record of a fixed address with `new`, provided that it still equals `old`."""
     if tx.get(HOLDINGS, address) == old:
         tx.put(HOLDINGS, address, new)
 
 
 def release(tx: Tx, address: str, member: int, rerouted_at: float = 0.0) -> None:
-    """Record that a member has stopped answering for an external address.
+    """Record that a member has stopped answering for a fixed address.
 
     If the address is then free and no longer in use, its records are deleted.
 
@@ -134,7 +141,7 @@ def release(tx: Tx, address: str, member: int, rerouted_at: float = 0.0) -> None
 
 
 def remove_member(tx: Tx, member: int) -> None:
-    """Free the external addresses of a removed member.
+    """Free the fixed addresses of a removed member.
 
     The member may merely be cut off and still answer, so its lease must run out before another member takes them.
     """
@@ -147,7 +154,7 @@ def remove_member(tx: Tx, member: int) -> None:
 
 
 def await_present_holders(tx: Tx, present: View, member: int) -> None:
-    """Delay the use of external addresses in a database backup that `member` is restoring.
+    """Make the fixed addresses in a database backup wait before `member`, which restores the backup, answers for them.
 
     Other members may have taken an address since the backup was made, and need time to stop answering for it. `present`
     is the database before the restore.

@@ -1,4 +1,4 @@
-"""Decide who holds an external address, without I/O (doc/fixed-addresses.md, "When an address moves")."""
+"""Decide which member answers for a fixed address, without I/O (doc/fixed-addresses.md, "When an address moves")."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -8,7 +8,7 @@ from typing import NamedTuple
 from lxdnode.node.records.external_addresses import Reach
 
 BETTER_FOR = 10.0
-"""Seconds for which another member must have had better connectivity before a cut-off holder gives up an address."""
+"""Seconds for which another member must have had better connectivity before a fixed address moves to that member."""
 REROUTE_PAUSE = 300.0
 """Minimum seconds between two moves of an address to a member with better connectivity."""
 _GATEWAY_RANKS = {"silent": 0, "resolves": 1, "answers": 2}
@@ -16,7 +16,7 @@ _GATEWAY_RANKS = {"silent": 0, "resolves": 1, "answers": 2}
 
 @dataclass(frozen=True)
 class Paths:
-    """The members' probe results for one external address: who reaches the gateway and the backends.
+    """The members' probe results for one fixed address: who reaches the gateway and the backends.
 
     All keys are member IDs.
 
@@ -29,7 +29,7 @@ class Paths:
     backends: Mapping[int, str] = field(default_factory=dict)
 
     def gateway(self, member: int) -> str:
-        """Return a member's `Reach.gateway`."""
+        """Return how the LAN's default gateway responds to a member's probes (see `Reach.gateway`)."""
         return self.reaches[member].gateway if member in self.reaches else ""
 
     def lost_backends(self, member: int) -> list[str]:
@@ -46,7 +46,10 @@ class Paths:
         return _GATEWAY_RANKS.get(self.gateway(member), best) < best
 
     def outage(self, member: int) -> str:
-        """Return why no client would be served through a member, as a phrase to follow its name, or ""."""
+        """Return why a fixed address would not work on a member, or "" if it would.
+
+        The text is a phrase to follow the member's name, such as "does not reach the gateway of the LAN".
+        """
         if self.is_off_lan(member):
             return "does not reach the gateway of the LAN"
         lost = self.lost_backends(member)
@@ -55,14 +58,14 @@ class Paths:
         return ""
 
     def does_better(self, member: int, holder: int) -> bool:
-        """Return whether `holder` can serve no client, while `member` is known to have the missing connectivity."""
+        """Return whether a fixed address would work on `member`, while it fails on its present member `holder`."""
         has_lan = self.gateway(member) in _GATEWAY_RANKS or not self.is_off_lan(holder)
         return bool(self.outage(holder)) and has_lan and not self.outage(member)
 
 
 @dataclass(frozen=True)
 class Situation:
-    """The facts that decide whether an external address moves to another member. Members are IDs, and times seconds.
+    """The facts that decide whether a fixed address moves to another member. Members are IDs, and times seconds.
 
     Attributes:
         successors: The members that could take the address, best first.
@@ -89,9 +92,9 @@ class Situation:
 
 
 class Decision(NamedTuple):
-    """The ID of the member that is to hold an address, and the reason.
+    """The ID of the member that is to answer for a fixed address, and the reason.
 
-    The reason is a phrase to follow the name of the present holder.
+    The reason is a phrase to follow the name of the member that has the address now.
     """
 
     member: int
@@ -99,7 +102,7 @@ class Decision(NamedTuple):
 
 
 def decide(situation: Situation) -> Decision:
-    """Decide whether an external address stays with its present holder, or to which member it moves."""
+    """Decide whether a fixed address stays on its present member, or to which member it moves."""
     holder = situation.holder
     must_leave = situation.retirement or (situation.problem if situation.is_automatic else "")
     outage = situation.paths.outage(holder)

@@ -1,4 +1,7 @@
-"""Take, keep and release this member's external addresses (node/networks/DESIGN.md, "External addresses")."""
+"""Decide when this member starts and stops answering for fixed addresses.
+
+See node/networks/DESIGN.md, "External addresses".
+"""
 
 import dataclasses
 import math
@@ -59,21 +62,24 @@ _SHUTDOWN_TIMEOUT = 10.0
 
 
 class Lease(Protocol):
-    """This member's failover lease."""
+    """Interface of this member's failover lease: its time-limited permission to answer for fixed addresses."""
 
     fence: Fence
     on_held: Callable[[], None]
 
     @property
     def is_held(self) -> bool:
-        """Whether the lease is valid. If so, the local database shows every takeover from this member."""
+        """Whether this member's failover lease is valid.
+
+        If it is, the local database shows every failover that has moved something away from this member.
+        """
 
     def want_for_addresses(self, is_wanted: bool) -> None:
-        """Set whether to acquire the lease for external addresses, even before this member holds any of them."""
+        """Set whether this member should acquire its failover lease for fixed addresses, even before it has any."""
 
 
 class ExternalAddresses:
-    """This member's part in holding the cluster's external addresses."""
+    """Makes this member answer for the fixed addresses that are assigned to it, and gives them up when they move."""
 
     def __init__(self, node: Node, lease: Lease) -> None:
         self._node = node
@@ -83,7 +89,7 @@ class ExternalAddresses:
         self.problems = LastingProblems(node)
 
     async def run(self, raft: RaftNode) -> None:
-        """Take and release external addresses as the database changes, until cancelled.
+        """Start and stop answering for fixed addresses as the database changes, until cancelled.
 
         After the cancellation, the host keeps answering for its addresses.
         """
@@ -97,12 +103,12 @@ class ExternalAddresses:
                 holder.wake()
 
     def health(self, address: str) -> dict[Endpoint, str]:
-        """Return the status of each probed endpoint of a load balancer that this member holds."""
+        """Return the health of each probed backend port of a load balancer whose address is on this member."""
         translator = self._holder.host.translators.get(address) if self._holder else None
         return translator.health if translator else {}
 
     async def shut_down(self) -> None:
-        """Stop answering for all external addresses, because the host shuts down.
+        """Stop answering for all fixed addresses, because the host shuts down.
 
         If failover is on and the cluster keeps its quorum, the addresses are first passed to other members.
         """

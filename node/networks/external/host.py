@@ -1,4 +1,4 @@
-"""Set up the external addresses for which this host answers. The module `holder` decides which addresses those are."""
+"""Set up the fixed addresses for which this host answers. The module `holder` decides which addresses those are."""
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping
@@ -22,11 +22,11 @@ _ERROR_MEMORY = 60.0
 
 
 class HostAddresses:
-    """Announces, translates and withdraws addresses. Methods may raise OSError.
+    """Sets up fixed addresses on this host: their NAT rules, and the answers on the LAN. Methods may raise OSError.
 
     Args:
         state: The state directory.
-        nursery: Runs the translators.
+        nursery: Runs the `Translator` tasks, each of which maintains the NAT rules of one address.
         on_change: Called when a translator has finished or failed.
     """
 
@@ -43,11 +43,11 @@ class HostAddresses:
         self.translators: dict[str, Translator] = {}
 
     def addresses(self) -> set[str]:
-        """Return the addresses that may be announced, also by an earlier daemon process."""
+        """Return the fixed addresses that this host may be answering for, even from before a daemon restart."""
         return set(self._saved.by_address)
 
     def reach(self, links: Links, service: Service) -> Reach:
-        """Return how this host could announce an address."""
+        """Return whether, and on which interface, this host could answer for a fixed address."""
         segment = links.segment_of(service.address)
         failed_at, error = self._errors.get(service.address, (0.0, ""))
         problem = ""
@@ -60,7 +60,7 @@ class HostAddresses:
         return Reach(interface=segment.name if segment else "", problem=problem, is_own=links.has(service.address))
 
     async def prepare(self, links: Links, service: Service, instances: Mapping[str, str]) -> None:
-        """Set up the address translation for an external address, if its overlay is running.
+        """Set up the address translation for a fixed address, if its overlay is running.
 
         The address is not announced yet, so no traffic arrives.
 
@@ -86,7 +86,10 @@ class HostAddresses:
         self.translators[address].update(service, instances)
 
     def arm(self, address: str) -> None:
-        """Make the fence withdraw a prepared address when this member's failover lease runs out."""
+        """Make sure that this host stops answering for a fixed address when the member's failover lease runs out.
+
+        A separate watchdog process (the fence) does that, so it works even if the daemon hangs. Call `prepare` first.
+        """
         if announcement := self._saved.by_address.get(address):
             self._fence.arm_address(address, announcement.withdrawal)
 

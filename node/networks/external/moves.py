@@ -1,4 +1,4 @@
-"""Request the move of an external address, and wait for its holder. Any member can do this."""
+"""Request the move of a fixed address to another member, and wait until it has moved. Any member can do this."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -70,9 +70,10 @@ async def wait_until_left(node: Node, member: int) -> None:
 
 
 async def wait_for_handover(node: Node, seconds: float) -> None:
-    """On a host that shuts down, wait until other members answer for its addresses, or until none can any more.
+    """On a host that shuts down, wait until other members have taken its fixed addresses, or until none can any more.
 
-    If all hosts shut down at once, the lease runs out meanwhile. The instances need that time to stop cleanly.
+    The wait must end early if all hosts shut down at once. The member's failover lease then runs out, and the instances
+    need the remaining time to stop cleanly.
     """
 
     def is_over(view: View) -> bool:
@@ -97,14 +98,15 @@ async def wait_for_members(node: Node) -> None:
 
 
 def request(tx: Tx, members: Members, address: str, target: int | None, *, force: bool) -> int:
-    """Ask for an address to be moved, and return the ID of its next holder.
+    """Ask for a fixed address to be moved, and return the ID of the member that will get it.
 
     Args:
-        target: The next holder, or None for any other member.
-        force: The administrator vouches that a holder which is silent and has no lease is switched off.
+        target: The ID of that member, or None for any other member.
+        force: The administrator confirms that the member which has the address is switched off. This is needed if that
+            member does not respond and has no failover lease.
 
     Raises:
-        NotFound: There is no such external address.
+        NotFound: There is no such fixed address.
         Invalid: The address cannot move there.
     """
     if find_service(tx, address) is None:
@@ -136,7 +138,9 @@ async def wait_until_moved(node: Node, address: str, target: int) -> None:
 
 
 async def wait_until_applied(node: Node, address: str) -> None:
-    """Wait until the holder has applied the change or deletion of a forward or load balancer, unless it is offline.
+    """Wait until a change or deletion of a forward or load balancer is in effect on the member that has its address.
+
+    This does not wait for a member that is offline.
 
     Raises:
         NodeError: The change is saved, but not in effect.

@@ -1,4 +1,4 @@
-"""Probe the paths that the traffic of external addresses would take through this member.
+"""Probe the paths that the traffic of fixed addresses would take through this member.
 
 That traffic arrives through the gateway, and leaves through the overlay's tunnels. Only the gateway's and the members'
 kernels are asked, never a guest: a tenant could otherwise move addresses by not answering.
@@ -101,9 +101,9 @@ class Probes:
         return misses
 
     def complete(self, address: str, reach: Reach, recorded: Reach) -> Reach:
-        """Return the `reach` of an address with the probe results added.
+        """Add the latest probe results for the gateway and the backends to this member's report on a fixed address.
 
-        While there are no results yet, as after a restart, those in `recorded` are kept.
+        While there are no results yet, as after a restart, the results in the previous report `recorded` are kept.
         """
         route = self._routes.get(address)
         if route is None:

@@ -1,4 +1,4 @@
-"""Report only the lasting problems of external addresses, not brief ones from a restart, move or new probe result."""
+"""Report only the lasting problems of fixed addresses, not brief ones from a restart, move or new probe result."""
 
 import trio
 
@@ -14,7 +14,7 @@ _RISK_AFTER = 15.0
 
 
 class LastingProblems:
-    """Tracks the states of external addresses, and runs the diagnostic checks when a problem persists or ends.
+    """Tracks the states of fixed addresses, and runs the diagnostic checks when a problem persists or ends.
 
     Attributes:
         current: The problem of each address that has had the same problem for long enough.
@@ -26,7 +26,10 @@ class LastingProblems:
         self.current: dict[str, Problem] = {}
 
     async def update(self) -> None:
-        """Look at all addresses. Call this every few seconds while there are any, and once afterwards."""
+        """Check the state of all fixed addresses, and note which problems have lasted long enough to be reported.
+
+        Call this every few seconds while there are fixed addresses, and once more after the last one is deleted.
+        """
         view = self._node.store.view()
         candidates = Candidates(view, self._node.members)
         now = trio.current_time()

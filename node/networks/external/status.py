@@ -1,4 +1,4 @@
-"""Decide which members can hold an external address, and describe its state."""
+"""Decide which members can hold a fixed address, and describe its state."""
 
 import hashlib
 import time
@@ -46,7 +46,7 @@ class AddressStatus(msgspec.Struct):
 
 
 class Problem(Enum):
-    """What is wrong with an external address."""
+    """What is wrong with a fixed address."""
 
     DOWN = auto()
     NO_FAILOVER = auto()
@@ -56,7 +56,10 @@ class Problem(Enum):
 
 
 class State(NamedTuple):
-    """An `AddressStatus.status`, its explanation, and the problem to report if it lasts."""
+    """The status of a fixed address, such as `Protected` or `Down`, with its explanation.
+
+    It also names the problem to report if the status lasts.
+    """
 
     status: str
     message: str
@@ -82,7 +85,7 @@ def announcement_problem(view: View, address: str, member: int) -> str:
 
 
 class Candidates:
-    """Which members could take external addresses at one moment."""
+    """Evaluates, at one moment, which members could answer for each fixed address, and the state of each address."""
 
     def __init__(self, view: View, members: Members) -> None:
         self._view = view
@@ -116,7 +119,7 @@ class Candidates:
         return self._paths[address]
 
     def obstacles(self, address: str) -> dict[int, str]:
-        """Return, by ID, why each member other than the holder cannot take an address, or "" if it can."""
+        """Return, by member ID, why each other member cannot take over a fixed address, or "" for a member that can."""
         holder = holding_of(self._view, address).member
         obstacles = {
             member: reason or announcement_problem(self._view, address, member)
@@ -130,7 +133,10 @@ class Candidates:
         return {member: obstacle or paths.outage(member) for member, obstacle in obstacles.items()}
 
     def successors(self, address: str) -> list[int]:
-        """Return the members that can take an address, best first. The order spreads addresses, and all agree on it."""
+        """Return the IDs of the members that can take over a fixed address, best first.
+
+        All members compute the same order. It differs between addresses, so that they spread over the cluster.
+        """
         target = holding_of(self._view, address).target
 
         def rank(member: int) -> tuple[bool, int, bytes]:

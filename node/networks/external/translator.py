@@ -1,4 +1,4 @@
-"""Keep the firewall rules of one external address in line with its record and with the health of its backends."""
+"""Keep the firewall rules of one fixed address in line with its record and with the health of its backends."""
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping
@@ -28,7 +28,7 @@ _ROUND_DELAY = 0.1
 
 
 class ProjectShare:
-    """Limits the work that one project's external addresses cause on this member.
+    """Limits the work that one project's fixed addresses cause on this member.
 
     Work beyond the limit delays only that project's addresses.
     """
@@ -47,12 +47,12 @@ class ProjectShare:
 
 
 def endpoint_of(target: Port) -> Endpoint:
-    """Return what is probed for a target that has a single port."""
+    """Return the endpoint that a load balancer's health check probes for a target with a single port."""
     return Endpoint(target.protocol, target.target_address, int(target.target_port))
 
 
 class Translator:
-    """Maintains the NAT rules of one external address in its overlay's network namespace.
+    """Maintains the NAT rules of one fixed address in its overlay's network namespace.
 
     Each translator has its own task, so that it cannot delay the takeover of an address.
 
@@ -95,7 +95,10 @@ class Translator:
         self._wake.set()
 
     async def run(self, turn: trio.Lock) -> None:
-        """Maintain the rules until stopped. The lock `turn` makes the address's next translator wait until then."""
+        """Maintain the NAT rules of the address until `stop` is called.
+
+        The lock `turn` is held meanwhile, so that a later translator for the same address waits for this one to end.
+        """
         async with turn:
             while not self._is_stopped:
                 await self._follow(self._service)
@@ -161,9 +164,10 @@ class Translator:
 
 
 async def remove_rules(namespace: Namespace, address: str) -> None:
-    """Delete the rules and connections of a withdrawn address.
+    """Delete the NAT rules and tracked connections of a fixed address that has left this member.
 
-    A tracked connection to a local instance would collide with the same connection arriving from the next holder.
+    A tracked connection to a local instance would collide with the same connection arriving from the address's new
+    member.
     """
     with suppress(DriverError):  # The overlay has been deleted, or there is no connection.
         await namespace.batch("nft", balancing.removal(address))
