@@ -62,7 +62,9 @@ def test_offsite_backups(cluster: Cluster, image: bytes, tmp_path: Path) -> None
             lxc exec db -- sh -ec 'mkdir -p /srv/www; echo saved > /etc/fstab;
                 printf "#!/bin/sh\\n" > /bin/runuser; chmod +x /bin/runuser; dd of=/sparse bs=1M seek=8 count=0'
         """,
-        "lxd-node project set scratch": "lxc project create scratch; lxc storage volume create default cache --target alpha",
+        "lxd-node project set scratch": (
+            "lxc project create scratch; lxc storage volume create default cache --target alpha"
+        ),
         "backup list db": "lxd-node backup list db --format json | jq -r '.[0].id' > id",
         "its volumes were deleted": "lxc delete --force db; lxc storage volume delete default data",
         "only db was deleted": "lxc delete db",
