@@ -77,7 +77,7 @@ def test_containers_leave_and_return(cluster: Cluster, members: Members) -> None
     with Monitor(
         cluster[3], "lifecycle", lambda: cluster[3].post("/1.0/profiles", {"name": uuid.uuid4().hex})
     ) as monitor:
-        with pytest.raises(AssertionError, match='"bound" in project "default": It is stopped .* device "null"'):
+        with pytest.raises(AssertionError, match='"bound" in project "default": .* is stopped .* device "null"'):
             members.api.lxc("cluster", "evacuate", "m1", "--force")
         members.api.lxc("config", "set", "bound", "cluster.evacuate=stop")
         members.api.lxc("cluster", "evacuate", "m1", "--force")
