@@ -149,7 +149,7 @@ def lxd_node() -> None:
 
 
 _NO_TERMINAL = (
-    "\nError: cannot prompt for input because there is no terminal: pass the value as an option (see "
+    "\nError: cannot prompt for input because there is no terminal. Pass the value as an option (see "
     "--help), or run this command in a terminal"
 )
 

@@ -27,7 +27,7 @@ def list_addresses(directory: str | None, style: str) -> None:
 
 @address.command()
 @directory_option
-@click.option("--target", default="", help="The member that is to hold the address. By default, any other.")
+@click.option("--target", default="", help="The member to move the address to (default: any other member).")
 @click.option(
     "--force", is_flag=True, help="Confirm that the unresponsive member that has the address is switched off."
 )

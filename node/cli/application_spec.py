@@ -82,7 +82,10 @@ def devices(ports: Iterable[Port] = (), mounts: Iterable[Volume | Tmpfs] = ()) -
     result: Devices = {}
     for name, device in (*map(_proxy, ports), *map(_disk, mounts)):
         if result.setdefault(name, device) != device:
-            raise ValueError(f"{device.get('listen') or device['path']} is used twice. Remove one of them")
+            raise ValueError(
+                f"{device.get('listen') or device['path']} is used twice. "
+                "Use each published port and each mount path only once"
+            )
     return result
 
 
@@ -104,7 +107,9 @@ def _proxy(port: Port) -> tuple[str, dict[str, str]]:
             f"Cannot publish port {port.container} on a random port. Write {port.container}:{port.container}"
         )
     if _count_ports(port.host) != count:
-        raise ValueError(f"Cannot publish {port.container} on {port.host}. Give both the same number of ports")
+        raise ValueError(
+            f"Cannot publish the ports {port.container} on {port.host}. Both ranges need the same number of ports"
+        )
     address = ip_address(port.address or "0.0.0.0")
     if address.is_unspecified:  # Either wildcard covers both IP versions.
         address = ip_address("0.0.0.0")

@@ -17,7 +17,7 @@ def current_project() -> str:
 
 
 project_option = click.option(
-    "--project", default=current_project, help="The project to use, instead of the current one of lxc."
+    "--project", default=current_project, help="The project to use, instead of the current project."
 )
 
 

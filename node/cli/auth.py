@@ -197,7 +197,7 @@ def list_identities(directory: str | None, style: str) -> None:
 
 @identity.command()
 @directory_option
-@click.option("--group", "groups", multiple=True, help="Put it in this group. Can be repeated.")
+@click.option("--group", "groups", multiple=True, help="Add the identity to this group. Can be repeated.")
 @click.argument("name")
 @click.argument("certificate", type=click.File(errors="replace"), required=False)
 def create(directory: str | None, groups: tuple[str, ...], name: str, certificate: TextIO | None) -> None:

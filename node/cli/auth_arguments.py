@@ -12,9 +12,9 @@ IDENTITIES = "/1.0/auth/identities"
 _PROVIDER_GROUP = "provider-group/"
 _SHORT_ID = 12
 
-on_project = click.option("--project", help="On this project, instead of the whole server.")
+on_project = click.option("--project", help="Apply to this project, instead of the whole server.")
 on_instance = click.option(
-    "--instance", help="On this instance of the project, which is by default the current one of lxc."
+    "--instance", help="Apply only to this instance, in --project or else in the current project."
 )
 
 
@@ -74,8 +74,8 @@ def find_identity(client: Client, who: str) -> str:
     found = by_id or by_name
     if not found:
         raise ApiError(
-            f'Identity "{who}" not found. A user of single sign-on must log in once first, and is named by a verified '
-            "email address or an ID. See: lxd-node auth identity list",
+            f'Identity "{who}" not found. A user of single sign-on must log in once first. Then name the user by a '
+            "verified email address or an ID. See: lxd-node auth identity list",
             404,
         )
     if len(found) > 1:

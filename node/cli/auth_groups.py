@@ -93,7 +93,7 @@ def disallow(directory: str | None, project: str | None, instance: str | None, n
     def change(old: dict[str, Any]) -> dict[str, Any]:
         kept = [permission for permission in old["permissions"] if _describe(permission) != unwanted]
         if kept == old["permissions"]:
-            raise ApiError(f'Group "{name}" does not have {unwanted}. See: lxd-node auth group list')
+            raise ApiError(f'Group "{name}" does not have the permission {unwanted}. See: lxd-node auth group list')
         return {"description": old["description"], "permissions": kept}
 
     Client(state_directory(directory)).update(object_url(_GROUPS, name), change)

@@ -33,16 +33,32 @@ _TIME = click.DateTime([*click.DateTime().formats, TIME_FORMAT])
 
 @click.command()
 @directory_option
-@click.option("--key-file", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="The repository's key.")
+@click.option(
+    "--key-file",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="The file with the encryption key of the backups.",
+)
 @login_options
 @click.option(
-    "--config", "settings", multiple=True, metavar="KEY=VALUE", help="A key of the target, such as s3.region."
+    "--config",
+    "settings",
+    multiple=True,
+    metavar="KEY=VALUE",
+    help="A setting of the backup target, such as s3.region.",
 )
 @click.option(
-    "--pool", "pools", multiple=True, metavar="NAME=DRIVER[:SOURCE]", help="Create a pool with other storage."
+    "--pool",
+    "pools",
+    multiple=True,
+    metavar="NAME=DRIVER[:SOURCE]",
+    help="Recreate this pool with another driver or source.",
 )
 @click.option(
-    "--member", "members", multiple=True, metavar="OLD=NEW", help="Put an old member's workloads on a new one."
+    "--member",
+    "members",
+    multiple=True,
+    metavar="OLD=NEW",
+    help="Restore the instances and volumes of the member OLD on the member NEW.",
 )
 @click.option(
     "--before",
@@ -51,9 +67,17 @@ _TIME = click.DateTime([*click.DateTime().formats, TIME_FORMAT])
     help="Ignore the backups after this time in UTC, such as 2027-01-31T18:00:00.",
 )
 @click.option("--dry-run", is_flag=True, help="Only show the plan.")
-@click.option("--configuration-only", is_flag=True, help="Stop before the workloads, so that other servers can join.")
-@click.option("--old-cluster-is-gone", is_flag=True, help="Start the workloads, and resume backups and pruning.")
-@click.option("--ignore-failures", is_flag=True, help="Confirm even though some objects cannot be restored.")
+@click.option(
+    "--configuration-only",
+    is_flag=True,
+    help="Restore only the configuration, so that other servers can join before the instances are restored.",
+)
+@click.option(
+    "--old-cluster-is-gone",
+    is_flag=True,
+    help="Finish the recovery: start the instances, and resume backups and pruning.",
+)
+@click.option("--ignore-failures", is_flag=True, help="Finish the recovery even if some objects cannot be restored.")
 @yes_option
 @click.argument("location", required=False)
 def recover(
@@ -100,12 +124,13 @@ def recover(
         plan = _plan(client, {"members": body["members"]})
     run_operation(client, "listing the backups", "POST", f"{_RECOVERY}/catalog")
     if configuration_only:
-        echo(f"Let the other servers join now, and then run: {_AGAIN}")
+        echo(f"Let the other servers join the cluster now, and then run: {_AGAIN}")
         return
     failures = _restore_workloads(client, plan)
     if failures and not ignore_failures:
         raise ApiError(
-            f"{failures} objects were not restored. Fix the causes and run {_AGAIN}, or add --ignore-failures"
+            f"{failures} objects were not restored. "
+            f"Fix the errors above and run {_AGAIN} again, or add --ignore-failures"
         )
     if old_cluster_is_gone:
         _confirm(client, plan)
@@ -247,5 +272,5 @@ def _confirm(client: Client, plan: Any) -> None:
     echo("To protect the recovered cluster now, run: lxd-node backup run")
     if failed:
         raise ApiError(
-            f'These instances did not start: {", ".join(failed)}. Correct their devices, and use "lxc start"'
+            f'These instances did not start: {", ".join(failed)}. Correct their devices, and use "lxd-node start"'
         )

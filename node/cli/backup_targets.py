@@ -67,12 +67,16 @@ class Login:
         if kind == "s3" and is_new:
             for name, variable in variables.items():
                 if name not in credentials and not sys.stdin.isatty():
-                    raise click.UsageError(f"A target on S3 needs credentials. Set {variable}")
+                    raise click.UsageError(
+                        f"A backup target on S3 needs credentials. Set the environment variable {variable}"
+                    )
                 credentials[name] = credentials.get(name) or click.prompt(variable, hide_input=True)
         if self.ssh_identity:
             credentials["ssh.private_key"] = _read(self.ssh_identity)
         elif kind == "sftp" and is_new:
-            raise click.UsageError("A target on SFTP needs --ssh-identity")
+            raise click.UsageError(
+                "A backup target on SFTP needs --ssh-identity, with the file of your private SSH key"
+            )
         if self.ssh_host_key or (kind == "sftp" and is_new):
             config["ssh.host_key"] = self.ssh_host_key or _ask_for_host_key(location)
         return {"config": config, "credentials": credentials}
@@ -109,13 +113,21 @@ def _ask_for_host_key(location: str) -> str:
         argv = ["ssh-keyscan", "-p", str(url.port or 22), "--", url.hostname or ""]
         lines = subprocess.run(argv, capture_output=True, text=True, check=False).stdout.splitlines()
     except (OSError, ValueError) as error:
-        raise ApiError(f"Cannot ask for the host key: {error}. Install openssh-client, or use --ssh-host-key") from None
+        raise ApiError(
+            f"Cannot fetch the SSH host key of the backup server: {error}. "
+            "Install openssh-client, or use --ssh-host-key"
+        ) from None
     keys = sorted(line.split()[1:3] for line in lines if not line.startswith("#") and len(line.split()) >= 3)
     if not keys:
         raise ApiError(f"{url.hostname} does not answer on SSH. Check the location: sftp://USER@HOST[:PORT]/PATH")
     kind, key = next((key for key in keys if key[0] == "ssh-ed25519"), keys[0])
     fingerprint = base64.b64encode(hashlib.sha256(base64.b64decode(key)).digest()).decode().rstrip("=")
-    confirm(url.hostname, f"Is SHA256:{fingerprint} its {kind} key?", False, option="--ssh-host-key")
+    confirm(
+        url.hostname,
+        f"Is SHA256:{fingerprint} the fingerprint of this server's {kind} key?",
+        False,
+        option="--ssh-host-key",
+    )
     return f"{kind} {key}"
 
 
@@ -126,7 +138,9 @@ def _new_key(client: Client, file: Path | None) -> str:
     key = secrets.token_urlsafe(32)
     if file is None:
         if not sys.stdin.isatty():
-            raise click.UsageError("Without a terminal, name the file for the repository's key with --key-file")
+            raise click.UsageError(
+                "There is no terminal to show the new encryption key on. Name a file for the key with --key-file"
+            )
         echo(f"The backups will be encrypted with this key. Without it, nothing can be restored:\n\n  {key}\n")
         confirm(client, "Have you saved the key outside this cluster?", False, option="--key-file")
         return key
@@ -155,9 +169,11 @@ def target() -> None:
 @click.option(
     "--key-file",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="The file with the repository's key. If it does not exist, a new key is written to it.",
+    help="The file with the encryption key of the backups. If the file does not exist, a new key is written to it.",
 )
-@click.option("--append-only", is_flag=True, help="The server refuses deletions, so never prune.")
+@click.option(
+    "--append-only", is_flag=True, help="Never delete expired backups, because the backup server refuses deletions."
+)
 @click.option("--description", default="", help="A description of the target.")
 @login_options
 @click.argument("name")
@@ -190,7 +206,7 @@ def add(
     echo(f'Added backup target "{name}"')
     if not client.request("GET", "/1.0")["config"].get("backups.schedule"):
         remote = [client.prefix] if client.prefix else []
-        command = shell_command("lxc config set", *remote, "backups.schedule", "@daily")
+        command = shell_command("lxd-node config set", *remote, "backups.schedule", "@daily")
         echo(f"To back up everything each day, run: {command}")
 
 
@@ -216,7 +232,7 @@ def show_target(directory: str | None, style: str, name: str) -> None:
 @target.command("set")
 @directory_option
 @click.option("--location", help="The repository's new location.")
-@click.option("--key-file", type=_FILE, help="The file with another key of the repository.")
+@click.option("--key-file", type=_FILE, help="The file with another encryption key that opens the same repository.")
 @click.option("--credentials", is_flag=True, help="Take new credentials for S3 or REST from the environment.")
 @click.option("--description", help="A description of the target.")
 @login_options
@@ -237,7 +253,9 @@ def set_target(
     current = client.request("GET", _url(name))["location"]
     fields = login.fields(location or current if credentials else "", is_new=False)
     if credentials and not fields["credentials"]:
-        raise click.UsageError('The environment has no credentials. See "lxd-node backup target add --help"')
+        raise click.UsageError(
+            '--credentials found no credentials in the environment variables. See "lxd-node backup target add --help"'
+        )
     fields["config"] |= parse_settings(settings)
     body = {"location": location or "", "key": _read(key_file) if key_file else "", "description": description}
     run_operation(client, "checking the target", "PATCH", _url(name), body | fields)
@@ -271,5 +289,7 @@ _maintenance_command(
     "All reachable members can use the target",
     "Check that all members can use the target NAME, and list its backups again.",
 )
-_maintenance_command("verify", "verifying", "No damage was found", "Read the data on the target NAME back now.")
+_maintenance_command(
+    "verify", "verifying", "No damage was found", "Read back the data on the target NAME now, to check it for damage."
+)
 _maintenance_command("prune", "pruning", "Pruned", "Delete the data of expired backups from the target NAME now.")

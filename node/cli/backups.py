@@ -26,7 +26,7 @@ _ACTIONS = {
     "stop": "Stop",
     "skip": "Do not restore the",
 }
-_some_project = click.option("--project", help="Only this project, instead of all.")
+_some_project = click.option("--project", help="Cover only this project, instead of all projects.")
 _backup_option = click.option("--backup", "id", metavar="ID", help="The backup to use, instead of the newest.")
 _from_option = click.option("--from", "source", metavar="TARGET", help="Use only the backups on this target.")
 
@@ -85,7 +85,13 @@ def status(directory: str | None, style: str, project: str | None) -> None:
 @backup.command()
 @directory_option
 @_some_project
-@click.option("--to", "destination", metavar="TARGET", default="", help="Only to this target, instead of all.")
+@click.option(
+    "--to",
+    "destination",
+    metavar="TARGET",
+    default="",
+    help="Back up only to this backup target, instead of to all targets.",
+)
 @click.option("--target", "member", default="", help="The member that has the named volumes.")
 @click.argument("names", nargs=-1)
 def run(directory: str | None, project: str | None, destination: str, member: str, names: tuple[str, ...]) -> None:
@@ -275,7 +281,7 @@ def _choose(
                 if (volume["pool"], volume["name"]) == (pool, own):
                     newest.setdefault(volume["location"], (row, volume["id"]))
     if of_stack and newest:
-        echo(escape_unprintable(f'Note: "{name}" is also a stack, which "restore --stack" restores'), err=True)
+        echo(escape_unprintable(f'Note: "{name}" is also a stack. To restore the whole stack, add --stack'), err=True)
     elif of_stack:
         newest[""] = (of_stack, "")
     if not newest:
@@ -283,7 +289,8 @@ def _choose(
         raise ApiError(f'Project "{project}" has no backup{f" {id}" if id else ""} of "{name}". {hint}{_SEE_LIST}')
     if len(newest) > 1 and member not in newest:
         raise ApiError(
-            f'{" and ".join(sorted(newest))} each had a volume "{name}". Use --target or --backup. {_SEE_LIST}'
+            f'{" and ".join(sorted(newest))} each had a volume "{name}". '
+            f"Choose the member with --target, or the backup with --backup. {_SEE_LIST}"
         )
     row, volume_id = newest.get(member or "") or next(iter(newest.values()))
     if row["status"] == "Suspect":
@@ -305,26 +312,45 @@ def _action_url(client: Client, row: dict[str, Any], action: str, member: str | 
 @project_option
 @_backup_option
 @_from_option
-@click.option("--name", "new_name", default="", help="Another name. Its volumes and its group get it as a prefix.")
+@click.option(
+    "--name",
+    "new_name",
+    default="",
+    help="Restore under this name. The volumes and instances that are restored with it get the name as a prefix.",
+)
 @click.option("--stack", "only_stack", is_flag=True, help="NAME is a stack, even if an instance has the same name.")
-@click.option("--start/--no-start", default=None, help="Start a restored stack. The default, except for a copy.")
+@click.option(
+    "--start/--no-start",
+    default=None,
+    help="Whether to start a restored stack (default: yes, unless the stack is a copy).",
+)
 @click.option("--target-project", default="", help="Another project.")
-@click.option("--target", "member", help="Another cluster member.")
-@click.option("--storage", default="", help="Another storage pool, with any driver.")
+@click.option("--target", "member", help="Restore on this cluster member.")
+@click.option("--storage", default="", help="Restore into this storage pool, which may have any driver.")
 @click.option("--replace", is_flag=True, help="Overwrite the existing stack, or stopped instance, and its volumes.")
-@click.option("--no-snapshot", is_flag=True, help="Do not keep what --replace overwrites as a snapshot for 7 days.")
+@click.option(
+    "--no-snapshot",
+    is_flag=True,
+    help="With --replace: take no snapshot of the old data. By default, a snapshot is kept for 7 days.",
+)
 @click.option(
     "--overwrite-volume",
     "volumes",
     multiple=True,
     metavar="POOL/VOLUME",
-    help="Write into this volume even if it serves another instance.",
+    help="Overwrite this volume even if another instance uses it.",
 )
 @click.option("--keep-volumes", is_flag=True, help="Restore only this instance, and attach the volumes that exist.")
 @click.option(
-    "--file", "path", default="", metavar="PATH", help="Only this file or directory, into the existing object."
+    "--file",
+    "path",
+    default="",
+    metavar="PATH",
+    help="Restore only this file or directory, into the existing instance or volume.",
 )
-@click.option("--file-to", "destination", default="", metavar="PATH", help="Another path for --file.")
+@click.option(
+    "--file-to", "destination", default="", metavar="PATH", help="With --file: write the file to this path instead."
+)
 @click.option("--dry-run", is_flag=True, help="Only show the plan.")
 @yes_option
 @click.argument("name")
@@ -399,9 +425,9 @@ def restore(
     if started := [change["name"] for change in instances if change["starts"]]:
         echo(escape_unprintable(f"Started {', '.join(started)}"))
     elif others:
-        echo(escape_unprintable(f"Start them in this order: {', '.join(group)}"))
+        echo(escape_unprintable(f"Start the restored instances in this order: {', '.join(group)}"))
     if done.get("snapshot"):
-        echo(f"What it has overwritten is in the snapshots named {done['snapshot']}")
+        echo(f"The overwritten data is in the snapshots named {done['snapshot']}")
 
 
 def _describe(change: dict[str, Any]) -> str:
@@ -425,7 +451,7 @@ def _describe(change: dict[str, Any]) -> str:
 @project_option
 @_backup_option
 @_from_option
-@click.option("--timeout", type=int, default=0, help="Seconds for which to repeat the command until it succeeds.")
+@click.option("--timeout", type=int, default=0, help="Retry COMMAND for this many seconds, until it succeeds.")
 @click.argument("name")
 @click.argument("command", nargs=-1)
 def test(

@@ -10,7 +10,7 @@ from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import confirm, echo, yes_option
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
-_EFFECT = "The present key will be deleted. Clients that have pinned its certificate must accept the new one"
+_EFFECT = "The current key will be deleted. Clients that have pinned the old certificate must accept the new one"
 
 
 @click.command()

@@ -93,7 +93,7 @@ def _tls(remote: Remote) -> "tuple[ssl.SSLContext, str | None]":
     except (OSError, ValueError) as error:
         raise ApiError(
             f'Cannot load the certificates for the remote "{remote.name}" from {remote.keys}: {error}. '
-            '"lxc remote add" creates client.crt, client.key and the file in servercerts'
+            'To create the certificates, add the remote again with "lxd-node remote add"'
         ) from error
     return context, next(iter(names), None)
 
@@ -225,7 +225,7 @@ class Client:
             self._decoded("DELETE", operation, None)
         except ApiError as error:
             id = operation.rpartition("/")[2]
-            command = shell_command("lxc operation show", self.prefix + id)
+            command = shell_command("lxd-node operation show", self.prefix + id)
             outcome = f"The operation was not cancelled: {error}. See: {command}"
         else:
             outcome = "The operation was cancelled"
@@ -254,7 +254,8 @@ class Client:
         if server.get("auth") == "untrusted":
             text = (
                 f"The {self} does not trust your certificate. "
-                'Ask an administrator for a token from "lxc config trust add", and add the remote again with it'
+                'Ask an administrator for a token from "lxd-node config trust add", '
+                "and add the remote again with that token"
             )
         elif server and "lxd_node_version" not in server.get("environment", {}):
             text += f". The {self} does not run lxd-node"
@@ -308,17 +309,21 @@ class Client:
     def _connection_problem(self, error: Exception) -> str:
         if self._https and "CERTIFICATE_VERIFY_FAILED" in str(error):
             return (
-                f"The certificate of the {self} is not the one that lxc has accepted, or has expired: {error}. "
-                'If it was replaced, compare its fingerprint with "lxc info" on a member, and add the remote again'
+                f"The certificate of the {self} has changed since the remote was added, or has expired: {error}. "
+                'If the certificate was replaced, check its fingerprint with "lxd-node info" on a member, '
+                "and add the remote again"
             )
         if self._https:
-            command = shell_command("lxc remote set-url", self._https.name, "ADDRESS")
-            return f'No response from the {self}: {error}. If that member is down, use another: "{command}"'
+            command = shell_command("lxd-node remote set-url", self._https.name, "ADDRESS")
+            return (
+                f"No response from the {self}: {error}. If the member at that address is down, use another member: "
+                f'"{command}"'
+            )
         if _is_denied(error):
             return f"{self.socket}: {error}. Run this as root, or as a member of the socket's group (lxd-node)"
         advice = "Is the daemon running? (systemctl start lxd-node, or lxd-node daemon)"
         if not self.socket.parent.exists():
-            advice += '. To manage a cluster from here, add it with "lxc remote add" and name it with --remote'
+            advice += '. To manage a cluster from here, add it with "lxd-node remote add" and name it with --remote'
         return f"{self.socket}: {error}. {advice}"
 
     def check_socket(self) -> None:

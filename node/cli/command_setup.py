@@ -41,8 +41,8 @@ _PREFIXED = ("name", "names", "id", "ids", "instance", "entry", "entries", "netw
 """The first argument of a command that has one of these names takes the prefix REMOTE:."""
 
 INSTALL_DAEMON = (
-    "On a server, install the Debian package lxd-node. Or, in a clone, with a compiler, liblxc and Node.js: "
-    "LXD_NODE_BUILD_DAEMON=1 pip install '.[daemon]'"
+    "On a server, install the Debian package lxd-node. To build the daemon from source instead, install a compiler, "
+    "liblxc and Node.js, and run: LXD_NODE_BUILD_DAEMON=1 pip install '.[daemon]'"
 )
 
 
@@ -81,7 +81,9 @@ def _placeholder(path: str) -> click.Command:
         context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
     )
     def refuse() -> None:
-        raise ApiError(f'"lxd-node {path}" is about the host that runs it, which has only the client. {INSTALL_DAEMON}')
+        raise ApiError(
+            f'"lxd-node {path}" works only on a server, and this computer has only the client. {INSTALL_DAEMON}'
+        )
 
     return refuse
 
@@ -91,7 +93,7 @@ def _add_remotes(command: click.Command, follows_default: bool) -> None:
     option = click.Option(
         ["--remote"],
         metavar="REMOTE",
-        help=f"A remote of lxc, instead of {instead}.",
+        help=f"The remote to use, instead of {instead}.",
         expose_value=False,
         callback=_take_option,
     )
@@ -160,7 +162,7 @@ def _take_prefix(context: click.Context, argument: click.Parameter, value: str |
     parts = [remotes.split_prefix(text) for text in ([value] if isinstance(value, str) else value)]
     if len({remote is None for remote, _name in parts}) > 1 and parts[0][1]:
         # lxc would look for the names without a prefix on the default remote.
-        raise click.UsageError("A command uses one remote. Put REMOTE: before every name, or use --remote")
+        raise click.UsageError("A command can use only one remote. Put REMOTE: before every name, or use --remote")
     for remote, _name in parts:
         if remote is not None:
             remotes.name_remote(context, remote)

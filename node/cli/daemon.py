@@ -85,7 +85,7 @@ def shutdown(directory: str | None, timeout: float | None, force: bool) -> None:
         deadline = None if timeout is None else time.monotonic() + timeout
         while client.socket.exists() and (process is None or process.alive):
             if deadline is not None and time.monotonic() >= deadline:
-                raise ApiError(f"the daemon is still running after {timeout:g} s; see its log")
+                raise ApiError(f"the daemon is still running after {timeout:g} s. See its log: journalctl -u lxd-node")
             time.sleep(0.05)
 
 

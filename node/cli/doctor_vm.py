@@ -26,18 +26,18 @@ dd if=/run/doctor of=/doctor bs=65536 conv=fsync
 test "$(dd if=/doctor bs=65536 iflag=direct | md5sum)" = "$(md5sum < /run/doctor)"
 """
 _REMEDIES = {
-    "create": 'Fix that. The default profile also needs a root disk, which "lxd-node init" adds',
+    "create": 'Fix the reported error. If the default profile has no root disk, add it with "lxd-node init"',
     "kvm": "Run lxd-node doctor without --vm",
     "host": "Run lxd-node doctor without --vm",
     "image": f"If this host cannot reach {SERVER}, import a VM image and pass its alias with --vm-image",
-    "start": 'Fix that. Messages of KVM and AppArmor are in "dmesg"',
+    "start": 'Fix the reported error. "dmesg" shows the messages of KVM and AppArmor',
     "firmware": 'Reinstall ovmf, and look for messages of KVM in "dmesg". If this host is itself a virtual machine, '
     "check that it has nested virtualization",
-    "boot": "Try another image with --vm-image. One that Secure Boot rejects needs requirements.secureboot=false",
+    "boot": "Try another image with --vm-image. An image that Secure Boot rejects needs requirements.secureboot=false",
     "agent": 'Run "modprobe vhost_vsock", install incus-agent or lxd-agent, and use an image that loads the agent',
     "disk": 'Check that the storage pool has free space, and look for I/O errors in "dmesg"',
     "network": "Check that the default profile's network has DHCP, and that no firewall on this host blocks it",
-    "shutdown": "Try an image that handles the ACPI power button with --vm-image",
+    "shutdown": "Use --vm-image to try an image that handles the ACPI power button",
 }
 """What to do when a step fails, in the order of the steps."""
 _INDEPENDENT = ("disk", "network")
@@ -180,7 +180,7 @@ class Trial:
     def _await_agent(self) -> str:
         self._await("The agent has not responded", self._has_agent, _STEP_TIMEOUT)
         self._execute("true")
-        return "It runs commands over vsock"
+        return "The agent runs commands over vsock"
 
     def _test_disk(self) -> str:
         self._execute(_DISK_TEST)
@@ -216,7 +216,7 @@ class Trial:
                 if image.get("cached") and (image.get("update_source") or {}).get("alias") == ALIAS:
                     self._client.request("DELETE", url)
         except ApiError as error:
-            command = shell_command("lxc delete --force", self._name)
+            command = shell_command("lxd-node delete --force", self._name)
             raise ApiError(f"Failed to clean up: {error}. Run: {command}") from error
 
     def _delete(self) -> None:
@@ -261,7 +261,7 @@ class Trial:
         except ApiError as error:
             if error.code != 404:
                 raise
-            raise ApiError('QEMU has exited. "journalctl -u lxd-node" says why') from error
+            raise ApiError('QEMU has exited. For the reason, see "journalctl -u lxd-node"') from error
 
     def _has_agent(self) -> bool:
         return bool(self._state()["processes"] > 0)
@@ -277,7 +277,7 @@ class Trial:
 
     def _quote_console(self) -> str:
         lines = [line.strip() for line in self._console().splitlines() if line.strip()]
-        return f"Its console ends with: {' | '.join(lines[-4:])[-600:]}" if lines else "Its console is empty"
+        return f"The VM's console ends with: {' | '.join(lines[-4:])[-600:]}" if lines else "The VM's console is empty"
 
 
 @contextmanager

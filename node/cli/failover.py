@@ -55,7 +55,10 @@ def list_instances(directory: str | None, style: str) -> None:
             echo(f"  {escape_unprintable(line)}")
     left = list({(copy["project"], copy["name"]): copy for row in rows for copy in row["diverged"]}.values())
     if left and style == "table":
-        echo('Failovers have left writes behind that the instances lack. See "lxd-node failover diverged":')
+        echo(
+            "Some writes had not been replicated before a failover, and were kept as diverged data. "
+            'See "lxd-node failover diverged":'
+        )
         _show_copies(left, "table", "project", "instances")
 
 
@@ -84,7 +87,12 @@ def replicate(directory: str | None, project: str, name: str) -> None:
 @directory_option
 @project_option
 @yes_option
-@click.option("--copy", metavar="COPY", default="", help="The copy to start if the instance has no replica.")
+@click.option(
+    "--copy",
+    metavar="COPY",
+    default="",
+    help="If the instance has no replica: the older copy of its data to start from.",
+)
 @click.argument("name")
 def force(directory: str | None, project: str, yes: bool, copy: str, name: str) -> None:
     """Fail over the stack or instance NAME now, after showing how much data could be lost.
@@ -110,7 +118,7 @@ def force(directory: str | None, project: str, yes: bool, copy: str, name: str) 
         echo(
             f"The replica on {status['standby']} is from {format_time(status['replica_taken_at'])}. "
             f"Unless {status['location']} can still send them, the writes of the last {status['replica_age']} seconds "
-            "will be missing. They then stay on that member as diverged data."
+            "will be missing. Those writes stay on that member as diverged data."
         )
     where = f"from {copy}" if copy else "on another member"
     confirm(client, f"Stop {name} of project {project} on {status['location']}, and start it {where}?", yes)
@@ -126,16 +134,19 @@ def force(directory: str | None, project: str, yes: bool, copy: str, name: str) 
 
 def _choose_copy(status: dict[str, Any], given: str, *, may_ask: bool) -> str:
     """List the copies from which an instance can start, and return the name that was given or that the user enters."""
-    echo(f"{status['location']} is offline, and no replica can take over. These older copies exist:")
+    echo(f"{status['location']} is offline, and no replica can be started. These older copies of the data exist:")
     _show_copies(status["copies"], "table", "type")
-    echo(f"The others are kept, and so is the data on {status['location']} if it returns.")
+    echo(f"The copies that you do not choose are kept, and so is the data on {status['location']} if it returns.")
     if given:
         return given
     usable = [copy["name"] for copy in status["copies"] if not copy["problem"]]
     if not usable:
-        raise ApiError(f"None of them can be started. Solve one's problem, or start {status['location']} again")
+        raise ApiError(
+            "None of these copies can be started. "
+            f"Fix the problem that is listed for a copy, or start {status['location']} again"
+        )
     if not may_ask:
-        raise ApiError(f"Choose one with --copy, such as: --copy {quote_word(usable[0])}")
+        raise ApiError(f"Choose the copy to start with --copy, such as: --copy {quote_word(usable[0])}")
     return str(click.prompt("Copy to start", type=click.Choice(usable)))
 
 
@@ -182,7 +193,7 @@ def open_diverged(directory: str | None, project: str, name: str) -> None:
     report_change(f"Opened {', '.join(copy['opens_as']) or name} on {copy['location']}{volumes}", project)
     if copy["opens_as"]:
         option = "" if project == "default" else project
-        example = shell_command("lxc file pull -r", f"{copy['opens_as'][0]}/PATH", ".", project=option)
+        example = shell_command("lxd-node file pull -r", f"{copy['opens_as'][0]}/PATH", ".", project=option)
         echo(f"Nothing was started. To copy files out of a stopped container and its volumes, run: {example}")
 
 
@@ -236,7 +247,9 @@ def drain(directory: str | None) -> None:
                         client.request("POST", url("replica"))
                     client.request("POST", url("failover"), {})
                 if client.request("GET", url("state"))["failover"]["location"] == status["location"]:
-                    raise ApiError(f'Instance "{status["name"]}" did not start on its standby, and has come back')
+                    raise ApiError(
+                        f'Instance "{status["name"]}" did not start on its standby, so it has returned to this member'
+                    )
                 echo(f"Moved {names} of project {status['project']}")
         except ApiError as error:
             errors.append(str(error))

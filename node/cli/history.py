@@ -50,7 +50,9 @@ def history_options(command: F) -> F:
 @click.group(invoke_without_command=True)
 @directory_option
 @history_options
-@click.option("--all", "has_steps", is_flag=True, help="Also list intermediate steps and the members' bookkeeping.")
+@click.option(
+    "--all", "has_steps", is_flag=True, help="Also list intermediate steps and the members' internal changes."
+)
 @click.pass_context
 def history(
     context: click.Context, /, directory: str | None, style: str, diff: bool, has_steps: bool, **wanted: Any

@@ -89,7 +89,7 @@ class _AutoOptions:
 @click.option(
     "--recommended",
     is_flag=True,
-    help="Do not prompt: set up btrfs or ZFS, an overlay and the trash. It takes the options of --auto.",
+    help="Do not prompt: set up btrfs or ZFS, an overlay and the trash. The options of --auto apply too.",
 )
 @click.option("--cluster", "member", metavar="NAME", help="With --recommended: create a cluster, as its member NAME.")
 @click.option("--auto", is_flag=True, help="Do not prompt: as LXD does, set up a dir pool and a bridge.")
@@ -108,7 +108,9 @@ class _AutoOptions:
 @click.option(
     "--trust-password", metavar="TEXT", help="With --auto: password that lets clients add their certificates."
 )
-@click.option("--storage-backend", metavar="DRIVER", help="With --auto: such as btrfs or zfs (default: dir).")
+@click.option(
+    "--storage-backend", metavar="DRIVER", help="With --auto: the storage driver, such as btrfs or zfs (default: dir)."
+)
 @click.option("--storage-create-device", metavar="DEVICE", help="With --auto: create the pool on this block device.")
 @click.option(
     "--storage-create-loop",
@@ -195,7 +197,7 @@ def _defaults(client: Client, options: _AutoOptions) -> preseed.Preseed:
         document["storage_pools"] = [options.pool]
         devices["root"] = {"type": "disk", "path": "/", "pool": options.pool["name"]}
     elif options.storage_backend:  # The other storage options require this one.
-        raise ApiError("Storage has already been configured. Add further pools with: lxc storage create")
+        raise ApiError("Storage has already been configured. Add further pools with: lxd-node storage create")
     if bridge := _new_bridge(client):
         document["networks"] = [{"name": bridge, "type": "bridge", "config": {}}]
         devices["eth0"] = {"type": "nic", "network": bridge, "name": "eth0"}
@@ -216,14 +218,18 @@ def _with_recommended_driver(options: _AutoOptions, drivers: Drivers) -> _AutoOp
     if driver is None:
         raise click.UsageError("--recommended needs the tools of btrfs or ZFS. Run: apt install btrfs-progs")
     if not drivers[driver]["replicated"]:
-        raise click.UsageError(f"--recommended sets up btrfs or zfs. For {driver}, use --auto or the questions")
+        raise click.UsageError(
+            f'--recommended sets up btrfs or zfs. For {driver}, use --auto, or run "lxd-node init" without options'
+        )
     return replace(options, storage_backend=driver)
 
 
 def _recommended(client: Client, options: _AutoOptions, member: str | None) -> preseed.Preseed:
     """Return the preseed of the default answers to the questions. With a `member` name, it creates a cluster."""
     if client.request("GET", "/1.0/storage-pools") or client.request("GET", "/1.0/cluster")["enabled"]:
-        raise ApiError('This server is already set up. To add to its configuration, run "lxd-node init" or use lxc')
+        raise ApiError(
+            'This server is already set up. To add to its configuration, run "lxd-node init" without options'
+        )
     pool = options.pool
     pool["config"] = (pool["config"] or {"size": pool_source.suggested_size(client.socket.parent)}) | PREALLOCATED
     config = options.config | {TRASH_RETENTION: f"{TRASH_DAYS}d"}
@@ -254,15 +260,17 @@ def _summary(document: preseed.Preseed, free: int) -> str:
     lines = [f'Storage: the {pool["driver"]} pool "{pool["name"]}", in {place}']
     if "size" in pool["config"]:
         target = document["cluster"]["server_name"] if "cluster" in document else ""
-        command = shell_command("lxc storage set", pool["name"], "size=SIZE", target=target)
+        command = shell_command("lxd-node storage set", pool["name"], "size=SIZE", target=target)
         lines.append(f"         The disk had {free >> 30}GiB free. To grow the pool, run: {command}")
     lines += [
-        f'Network: the overlay "{OVERLAY}". Reach its instances through a proxy device or a fixed address',
+        f'Network: the overlay "{OVERLAY}". Reach its instances through a published port or a fixed address',
         f"Trash:   deleted instances and volumes are kept for {TRASH_DAYS} days",
     ]
     if "cluster" in document:
         address = document["config"]["core.https_address"]
-        lines.append(f'Cluster: at {address}. Failover needs two more members: run "lxc cluster add NAME" for each')
+        lines.append(
+            f'Cluster: at {address}. Failover needs two more members: run "lxd-node cluster add NAME" for each'
+        )
     return "\n".join(lines)
 
 
@@ -280,11 +288,11 @@ def limitations(document: preseed.Preseed, drivers: Drivers) -> list[str]:
         if network["type"] == "bridge":
             notes.append(
                 f'an address on the bridge "{network["name"]}" does not follow its instance to another member. '
-                "One on an overlay does: lxc network create NAME --type=overlay"
+                "To avoid that, use an overlay: lxd-node network create NAME --type=overlay"
             )
     is_founder = "cluster" in document and "server_address" not in document["cluster"]
     if is_founder and HEALING_THRESHOLD not in document["config"]:
-        command = f"lxc config set {HEALING_THRESHOLD}={RECOMMENDED_HEALING_THRESHOLD}"
+        command = f"lxd-node config set {HEALING_THRESHOLD}={RECOMMENDED_HEALING_THRESHOLD}"
         notes.append(f"failover is off. To switch it on, run: {command}")
     return notes
 

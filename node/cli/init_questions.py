@@ -83,7 +83,7 @@ def _ask_member_name() -> str:
 
 def _ask_join(client: Client) -> dict[str, Any]:
     section: dict[str, Any]
-    if click.confirm('Do you have a join token from "lxc cluster add"?', default=True):
+    if click.confirm('Do you have a join token from "lxd-node cluster add"?', default=True):
         section = {"cluster_token": click.prompt("Join token", value_proc=_join_token)}
     else:
         section = {"server_name": _ask_member_name()} | _ask_password()

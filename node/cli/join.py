@@ -36,7 +36,7 @@ def decode_token(text: str) -> JoinToken:
     try:
         return msgspec.json.decode(base64.b64decode(text, validate=True), type=JoinToken)
     except (ValueError, msgspec.DecodeError):
-        raise ApiError('Invalid join token: copy the whole line that "lxc cluster add NAME" prints') from None
+        raise ApiError('Invalid join token: copy the whole line that "lxd-node cluster add NAME" prints') from None
 
 
 def with_token(client: Client, text: str, request: dict[str, Any]) -> dict[str, Any]:

@@ -29,7 +29,7 @@ _WATCH_TIME = 1.5
 """Seconds after its start within which a program counts as having exited at once."""
 _POLL_INTERVAL = 0.1
 _LAST_LINES = 20
-_ADDRESS_HELP = "an unused address of the members' subnet, on which the ports are published instead of the member."
+_ADDRESS_HELP = "publish the ports on this fixed address, which must be an unused address of the members' subnet."
 
 
 def parse_port(text: str) -> Port:
@@ -47,7 +47,8 @@ def parse_volume(text: str, pool: str) -> Volume:
         raise ValueError(f'Write the volume "{text}" as NAME:PATH, or NAME:PATH:ro')
     if not _VOLUME_NAME.fullmatch(name):
         raise ValueError(
-            f'"{name}" is not a volume name. For a directory of the host, use --no-start and lxc config device add'
+            f'"{name}" is not a volume name. To mount a directory of the host, launch with --no-start, '
+            'and then use "lxd-node config device add"'
         )
     options = set(rest[1].split(",")) if rest[1:] else set()
     if not options <= _VOLUME_OPTIONS or {"ro", "rw"} <= options:
@@ -89,7 +90,13 @@ def base_devices(inherited: Devices, pool: str | None, network: str | None) -> t
 @directory_option
 @project_option
 @click.option("-c", "--config", multiple=True, metavar="KEY=VALUE", help="A configuration key. Can be repeated.")
-@click.option("-p", "--profile", "profiles", multiple=True, help="A profile instead of the default. Can be repeated.")
+@click.option(
+    "-p",
+    "--profile",
+    "profiles",
+    multiple=True,
+    help="A profile to use instead of the default profile. Can be repeated.",
+)
 @click.option(
     "--publish",
     multiple=True,
@@ -107,9 +114,9 @@ def base_devices(inherited: Devices, pool: str | None, network: str | None) -> t
 @click.option("-e", "--env", multiple=True, metavar="NAME[=VALUE]", help="An environment variable. Can be repeated.")
 @click.option("--protect", "protects", is_flag=True, help='Set up failover and backups, as "lxd-node protect" does.')
 @click.option("--address", metavar="ADDRESS", callback=protect.parse_address, help=f"With --protect: {_ADDRESS_HELP}")
-@click.option("-s", "--storage", "--pool", "pool", help="The storage pool, instead of that of the profiles.")
-@click.option("-n", "--network", help="The managed network, instead of that of the profiles.")
-@click.option("--target", help="The cluster member, or @GROUP.")
+@click.option("-s", "--storage", "--pool", "pool", help="The storage pool to use, instead of the profiles' pool.")
+@click.option("-n", "--network", help="The managed network to use, instead of the profiles' network.")
+@click.option("--target", help="The member to run the instance on, or @GROUP for any member of a group.")
 @click.option("--no-start", is_flag=True, help="Only create the container, for example to add devices first.")
 @click.argument("reference")
 @click.argument("name")
@@ -299,7 +306,7 @@ class _Launcher:
                 for id in self._trash_entries(kind, name) - earlier:  # It would count towards the project's limits.
                     self._client.request("DELETE", self._url(f"trash/{id}"))
             except ApiError as error:
-                echo(f"Warning: cannot delete the new {kind} {name}: {error}. Delete it with lxc", err=True)
+                echo(f"Warning: cannot delete the new {kind} {name}: {error}. Delete the {kind} yourself", err=True)
 
     def _trash_entries(self, kind: str, name: str) -> set[str]:
         entries = self._client.request("GET", self._url("trash", recursion="1"))

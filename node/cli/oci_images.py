@@ -17,7 +17,7 @@ from lxdnode.node.cli.output import echo, escape_unprintable, format_option, rep
 @click.command()
 @directory_option
 @project_option
-@click.option("--alias", "aliases", multiple=True, help="A new name for lxc launch. Can be repeated.")
+@click.option("--alias", "aliases", multiple=True, help="A name for the image, to use with launch. Can be repeated.")
 @click.option(
     "--auto-update", is_flag=True, help="Replace the image when its tag changes. Containers stay as they are."
 )
@@ -65,8 +65,12 @@ def registry() -> None:
 @registry.command()
 @directory_option
 @project_option
-@click.option("-u", "--username", default="", help="The password is asked for, or read from standard input.")
-@click.option("--ca-file", type=click.File(errors="replace"), help="The PEM certificate of a private authority.")
+@click.option(
+    "-u", "--username", default="", help="The user name. The password is asked for, or read from standard input."
+)
+@click.option(
+    "--ca-file", type=click.File(errors="replace"), help="The PEM certificate of a private certificate authority."
+)
 @click.argument("host")
 def login(directory: str | None, project: str, username: str, ca_file: TextIO | None, host: str) -> None:
     """Store or replace the credentials and the certificate for the registry HOST, such as ghcr.io.

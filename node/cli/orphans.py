@@ -55,8 +55,8 @@ def forget(directory: str | None, dry_run: bool, yes: bool, names: Sequence[str]
     if dry_run or not selected:
         return
     if not names:
-        raise ApiError("specify what to delete: lxd-node forget NAME...")
-    confirm(client, "Permanently delete their data?", yes)
+        raise ApiError("Nothing was deleted. Name the data to delete: lxd-node forget NAME...")
+    confirm(client, "Permanently delete the data that is listed above?", yes)
     _run_action(client, "forget", [item["name"] for item in selected])
 
 
@@ -75,9 +75,9 @@ def _choose(client: Client, names: Sequence[str]) -> list[dict[str, Any]]:
         matches = [item["name"] for item in items if name in (item["name"], _short(item["name"]))]
         if len(matches) != 1:
             raise ApiError(
-                f"{name} is ambiguous: it may be {' or '.join(matches)}"
+                f"{name} is ambiguous: it may be {' or '.join(matches)}. Use the full name"
                 if matches
-                else f"no unknown volume is named {name}"
+                else f"no unknown volume is named {name}. To list the unknown volumes, run: lxd-node adopt --dry-run"
             )
         chosen |= {item["name"] for item in items if _belongs(item["name"], matches[0])}
     return [item for item in items if item["name"] in chosen]

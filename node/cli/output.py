@@ -186,7 +186,9 @@ def confirm(
         if has_terminal or isinstance(error.__context__, KeyboardInterrupt):
             raise
         click.echo(err=True)
-        raise click.ClickException(f"Nothing was changed: there is no terminal to ask on. Use {option}") from None
+        raise click.ClickException(
+            f"Nothing was changed: there is no terminal to ask for confirmation. Use {option}"
+        ) from None
     if not is_agreed:
         click.echo("Nothing was changed", err=True)
         raise click.exceptions.Exit(_EXIT_DECLINED)

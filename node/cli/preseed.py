@@ -150,7 +150,7 @@ def _volume_problems(entry: str, item: dict[str, Any]) -> Iterator[str]:
     if (item.get("type") or "custom") != "custom":
         yield f'{entry} must have the type "custom"'
     if item.get("restore"):
-        yield f'{entry} cannot have "restore": use "lxc storage volume restore"'
+        yield f'{entry} cannot have "restore": use "lxd-node storage volume restore"'
 
 
 def _cluster_problems(section: dict[str, Any]) -> Iterator[str]:

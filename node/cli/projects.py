@@ -22,8 +22,8 @@ def project() -> None:
 @project.command()
 @directory_option
 @click.option("-c", "--config", multiple=True, metavar="KEY=VALUE", help="A configuration key. Can be repeated.")
-@click.option("-s", "--storage", "pool", help="The storage pool, instead of that of the default project.")
-@click.option("-n", "--network", help="The managed network, instead of that of the default project.")
+@click.option("-s", "--storage", "pool", help="The storage pool to use, instead of the default project's pool.")
+@click.option("-n", "--network", help="The managed network to use, instead of the default project's network.")
 @click.argument("name")
 def create(directory: str | None, config: tuple[str, ...], pool: str | None, network: str | None, name: str) -> None:
     """Create the project NAME with a root disk and a NIC.
@@ -34,7 +34,10 @@ def create(directory: str | None, config: tuple[str, ...], pool: str | None, net
     client = Client(state_directory(directory))
     keys = parse_settings(config)
     if is_false(keys.get("features.profiles")):
-        raise click.UsageError("With features.profiles=false, a project shares the default profile. Use lxc")
+        raise click.UsageError(
+            "With features.profiles=false, the project cannot have its own root disk and NIC. "
+            "Create such a project with: lxc project create"
+        )
     has_networks = is_true(keys.get("features.networks"))
     if has_networks:
         network = network or _OWN_NETWORK
@@ -48,7 +51,7 @@ def create(directory: str | None, config: tuple[str, ...], pool: str | None, net
     if not pool:
         raise click.UsageError("The default profile has no root disk. Name a storage pool with --storage")
     if not network:
-        raise click.UsageError("The default profile has no NIC on a managed network. Name one with --network")
+        raise click.UsageError("The default profile has no NIC on a managed network. Name a network with --network")
     # A restricted project refuses a NIC whose network does not exist, and its own network cannot exist before it.
     body = {"name": name, "config": keys, "storage": pool, "network": "" if has_networks else network}
     client.request("POST", "/1.0/projects", body)

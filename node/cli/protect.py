@@ -12,7 +12,10 @@ from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.daemon import directory_option
 from lxdnode.node.cli.output import echo, escape_unprintable, progress
 
-ADDRESS_HELP = "An unused address of the members' subnet, at which clients reach the published ports wherever they run."
+ADDRESS_HELP = (
+    "A fixed address, at which clients reach the published ports on any member. "
+    "Use an unused address of the members' subnet."
+)
 
 
 def parse_address(_context: click.Context, _parameter: click.Parameter, value: str | None) -> str:
@@ -49,7 +52,7 @@ def finish(client: Client, project: str, operation: str) -> None:
         with progress("protecting") as show:
             result = client.wait(operation, lambda metadata: show(metadata.get("backup_progress", "")))
     except ApiError as error:
-        raise ApiError(f'{error}\nThe settings are kept. Once that is solved, run "lxd-node protect"') from error
+        raise ApiError(f'{error}\nThe settings are kept. Fix this error, and then run "lxd-node protect"') from error
     report_change(f"Protected {', '.join(result['instances'])}", project)
     lines = [f"  {line}" for line in result["summary"]]
     lines += ["What it costs:", *(f"  {line}" for line in result["costs"])] if result["costs"] else []
@@ -66,7 +69,11 @@ def switch_off(client: Client, project: str, instance: str, *, deletes_address: 
     report_change(f"Switched off the failover of {', '.join(before['instances'])}", project)
     echo("  The backups and their schedule are kept. To end the schedule, set backups.schedule=@never")
     for fixed in before["addresses"]:
-        outcome = "no longer leads here" if deletes_address else 'is kept. "unprotect --delete-address" deletes it'
+        outcome = (
+            "no longer leads to these instances"
+            if deletes_address
+            else 'is kept. To delete it, run "unprotect --delete-address"'
+        )
         echo(escape_unprintable(f"  The address {fixed['address']} {outcome}"))
     if deletes_address and before["addresses"] and before["stack"]:
         echo('  If the stack is from a Compose file, "lxd-node compose up" publishes its ports on its host')
@@ -76,7 +83,7 @@ def switch_off(client: Client, project: str, instance: str, *, deletes_address: 
 @directory_option
 @project_option
 @click.option("--address", metavar="ADDRESS", callback=parse_address, help=ADDRESS_HELP)
-@click.option("--no-backup", is_flag=True, help="Leave the backups as they are.")
+@click.option("--no-backup", is_flag=True, help="Set up only failover, and do not change the backup settings.")
 @click.argument("name")
 def protect(directory: str | None, project: str, address: str, no_backup: bool, name: str) -> None:
     """Set up failover and backups for the instance or stack NAME.

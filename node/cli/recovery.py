@@ -58,7 +58,7 @@ def recover(directory: str | None, yes: bool) -> None:
     client = Client(state_directory(directory))
     show_dropped(client.request("GET", "/internal/cluster/recover"))
     effect = "Members that are offline now become read-only when they reach this member, and must join again."
-    confirm(client, "Is the majority permanently lost, and not just disconnected?", yes, effect=effect)
+    confirm(client, "Is the majority of the voters permanently lost, and not just disconnected?", yes, effect=effect)
     with progress("comparing the survivors"):
         result = client.request("POST", "/internal/cluster/recover")
     compared = ", ".join(result["asked"]) or "no other member responded"
@@ -135,10 +135,10 @@ def restore(directory: str | None, file: Path, yes: bool) -> None:
     with progress("restoring"):
         result = client.request("POST", "/internal/cluster/restore", data)
     echo(f"Restored the database to index {result['index']}, in epoch {result['epoch']}")
-    echo("Review who is trusted now: lxc config trust list, lxd-node auth list, and core.trust_password")
+    echo("Review who is trusted now: lxd-node config trust list, lxd-node auth list, and core.trust_password")
     echo(f"The previous database was saved in {result['kept']}")
     if result["problems"]:
         raise ApiError(
             f"the database was restored, but this server cannot set up: {'; '.join(result['problems'])}. "
-            "Correct the host or the configuration, and the daemon tries again"
+            "Correct the host or the configuration. The daemon then tries again by itself"
         )

@@ -59,7 +59,8 @@ def _read(directory: Path) -> Configuration:
         return Configuration(directory, LOCAL, {})
     except (OSError, yaml.YAMLError, AttributeError) as error:
         raise ApiError(
-            f"Cannot read the current remote and project from {path}: {error}. Correct it, or use --dir and --project"
+            f"Cannot read the current remote and project from {path}: {error}. "
+            "Correct the file, or use --dir and --project"
         ) from error
     return Configuration(directory, str(document.get("default-remote") or LOCAL), remotes, aliases)
 
@@ -74,7 +75,7 @@ def default_name(configuration: Configuration, lxd_dir: str) -> str:
     name = configuration.default
     if lxd_dir and name != LOCAL and find(configuration, name).socket != Path(lxd_dir, "unix.socket"):
         raise ApiError(
-            f'LXD_DIR is {lxd_dir}, but the default remote of lxc is "{name}". '
+            f'LXD_DIR is {lxd_dir}, but the default remote is "{name}". '
             f"Choose one with --remote {LOCAL} or --remote {quote_word(name)}, or unset LXD_DIR"
         )
     return name
@@ -86,10 +87,10 @@ def find(configuration: Configuration, name: str) -> Remote:
     if fields is None:
         raise ApiError(
             f'The remote "{name}" doesn\'t exist in {configuration.directory}. '
-            'See "lxc remote list", and set LXD_CONF if lxc keeps its configuration elsewhere'
+            'See "lxd-node remote list", and set LXD_CONF if lxc keeps its configuration elsewhere'
         )
     if fields.get("public") == "true" or fields.get("protocol", "") not in ("", "lxd", "incus"):
-        raise ApiError(f'The remote "{name}" is an image server. Name a cluster from "lxc remote list"')
+        raise ApiError(f'The remote "{name}" is an image server. Name a cluster from "lxd-node remote list"')
     if fields.get("auth_type", "") not in ("", "tls"):
         raise ApiError(
             f'The remote "{name}" logs in with {fields["auth_type"]}, but lxd-node needs a client certificate. '
@@ -97,7 +98,7 @@ def find(configuration: Configuration, name: str) -> Remote:
         )
     address = fields.get("addr", "")
     if not address.startswith(("https://", "unix:")):
-        raise ApiError(f'The remote "{name}" has the invalid address "{address}". Use "lxc remote set-url"')
+        raise ApiError(f'The remote "{name}" has the invalid address "{address}". Use "lxd-node remote set-url"')
     return Remote(name, address, Path(fields["certificate"]), configuration.directory)
 
 
@@ -105,7 +106,7 @@ def name_remote(context: click.Context, name: str) -> None:
     """Record that the command line names a remote, or raise UsageError if it has named another."""
     earlier = context.meta.setdefault(_NAMED, name)
     if earlier != name:
-        raise click.UsageError(f'A command uses one remote, but this one names "{earlier}" and "{name}"')
+        raise click.UsageError(f'A command can use only one remote, but this command names "{earlier}" and "{name}"')
 
 
 def chosen_name(context: click.Context, *, follows_default: bool = True) -> str:
@@ -148,7 +149,7 @@ def switch_hint(context: click.Context, message: str) -> str:
             return ""
     except ApiError:  # `local` works without the configuration.
         return ""
-    command = shell_command("lxc remote switch", named)
+    command = shell_command("lxd-node remote switch", named)
     return f'The remote "{named}" is not the default. Before you use a suggested command, run: {command}'
 
 

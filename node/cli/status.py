@@ -117,5 +117,5 @@ def _print_services(services: list[dict[str, Any]]) -> None:
     is_default = all(row["project"] == "default" for row in rows)
     show(rows, columns if is_default else ["project", *columns], "table")
     if len(services) > _MAX_SERVICES:
-        echo(f"And {len(services) - _MAX_SERVICES} more, which --format=json lists")
+        echo(f"And {len(services) - _MAX_SERVICES} more. To list them all, use --format=json")
     echo()

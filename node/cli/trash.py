@@ -72,9 +72,23 @@ def show_entry(directory: str | None, project: str, style: str, entry: str) -> N
 @trash.command()
 @directory_option
 @project_option
-@click.option("--without-config", multiple=True, metavar="KEY", help="Leave a key out of an instance.")
-@click.option("--without-device", "without_devices", multiple=True, metavar="NAME", help="Leave a device out.")
-@click.option("--without-profile", "without_profiles", multiple=True, metavar="NAME", help="Leave a profile out.")
+@click.option(
+    "--without-config", multiple=True, metavar="KEY", help="Restore the instance without this configuration key."
+)
+@click.option(
+    "--without-device",
+    "without_devices",
+    multiple=True,
+    metavar="NAME",
+    help="Restore the instance without this device.",
+)
+@click.option(
+    "--without-profile",
+    "without_profiles",
+    multiple=True,
+    metavar="NAME",
+    help="Restore the instance without this profile.",
+)
 @click.argument("entry")
 @click.argument("name", default="", metavar="[NEW_NAME]")
 def restore(directory: str | None, project: str, entry: str, **body: object) -> None:

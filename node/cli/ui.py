@@ -22,7 +22,7 @@ _LOCAL_NOTE = (
 )
 
 
-_NO_ACCOUNT = 'For a login with a password, which lasts, run "lxd-node auth invite NAME admin"'
+_NO_ACCOUNT = 'To create a permanent account with a password, run "lxd-node auth invite NAME admin"'
 
 address_option = click.option(
     "--address", metavar="HOST[:PORT]", help="The address at which a browser reaches this server."
@@ -100,7 +100,7 @@ def _own_address(server: dict[str, Any]) -> str:
             return f"localhost:{with_port(wildcard).rpartition(':')[2]}"
         if cluster_address := server["config"].get("cluster.https_address"):
             return with_port(cluster_address)
-        raise ApiError("this server does not listen on the network. Run: lxc config set core.https_address :8443")
+        raise ApiError("this server does not listen on the network. Run: lxd-node config set core.https_address :8443")
     # The first address of a wildcard listener may be that of a bridge for instances.
     by_host = {address.rpartition(":")[0].strip("[]"): address for address in addresses}
     preferred = [*os.environ.get("SSH_CONNECTION", "").split()[2:3], _default_source_address()]
@@ -136,7 +136,7 @@ def list_logins(outer_directory: str | None, /, directory: str | None, style: st
 def revoke(outer_directory: str | None, /, directory: str | None, ids: tuple[str, ...], everything: bool) -> None:
     """Revoke logins to the web UI, and close their terminals and event streams."""
     if bool(ids) == everything:
-        raise click.UsageError("Give either IDs or --all")
+        raise click.UsageError("Give either the IDs of the logins to revoke, or --all")
     client = Client(state_directory(directory or outer_directory))
     urls = client.request("GET", "/1.0/logins") if everything else [f"/1.0/logins/{quote(id, safe='')}" for id in ids]
     for url in sorted(urls, reverse=True):  # Local logins come first, because they need no quorum.

@@ -13,7 +13,9 @@ from lxdnode.node.cli.output import confirm, echo, progress, yes_option
 @click.command()
 @directory_option
 @project_option
-@click.option("--rollback-volumes", is_flag=True, help="If the update fails, also restore the data in its volumes.")
+@click.option(
+    "--rollback-volumes", is_flag=True, help="If the update fails, also roll back the data in the container's volumes."
+)
 @click.option("--discard-data", is_flag=True, help="Update even if that discards files below the image's VOLUME paths.")
 @click.argument("name")
 @click.argument("reference", default="")

@@ -130,7 +130,7 @@ def _verified(path: str, entry: FileState, count: Callable[[int], None]) -> Iter
         count(len(part))
         yield part
     if digest.hexdigest() != entry.content:
-        raise OSError(f"{path} has changed while it was being copied")
+        raise OSError(f"{path} has changed while it was being copied. Repeat the command")
 
 
 class Copies:
@@ -187,7 +187,9 @@ class Copies:
                 try:
                     local_files.size(content)
                 except OSError as error:
-                    problems.append(f"Cannot copy {content.path}: {error}. Run this as a user who can read it")
+                    problems.append(
+                        f"Cannot copy {content.path}: {error}. Run this command as a user who can read those files"
+                    )
             elif content.origin and stack.owner.owns(site.volumes[name]):
                 files = _VolumeFiles(self._project, stack.volumes[name])
                 stored = files.read_record()
@@ -201,7 +203,10 @@ class Copies:
                     found[name] = (stored, comparison)
         for path, choice in self._choices.items():
             if not any(content.origin and paths.is_below(path, content.path) for content in contents.values()):
-                problems.append(f"--{choice}-copy: {path} is not in a writable copy. Name a path that is mounted")
+                problems.append(
+                    f"--{choice}-copy: {path} is not in a writable copy. "
+                    "Name a local path that a service mounts with write access"
+                )
         if problems:
             raise Refused(problems)
         return found
@@ -217,7 +222,7 @@ class Copies:
                 is_restarting = (instance.get("failure") or {}).get("is_restarting")
                 if overlaps and (instance["status"] != "Stopped" or is_restarting):
                     return (
-                        f"--overwrite-copy: {name} is running, and would mix its old files into "
+                        f"--overwrite-copy: {name} is running, and could write its old data back into "
                         f'{self._label(content, path)}. Run "lxd-node compose stop" first'
                     )
         return ""
@@ -243,12 +248,15 @@ class Copies:
                 local = local_files.scan(content, record)
         except OSError as error:  # A database that has run under Docker leaves such a directory behind.
             self.notes.append(
-                f"edits in {self._label(content, '')} are not applied, because it cannot be read: {error}"
+                f"edits in {self._label(content, '')} are not applied, because that path cannot be read: {error}"
             )
             return Comparison(record=record)
         invalid = {path for path in local.keys() | record.keys() if not _is_valid(path)}
         if edited := sorted(path for path in invalid if local.get(path, ())[:3] != record.get(path, ())[:3]):
-            self.notes.append(f"edits of {self._listed(content, edited)} are not applied. Use names in UTF-8")
+            self.notes.append(
+                f"edits of {self._listed(content, edited)} are not applied, because the names are not UTF-8. "
+                "Rename the files"
+            )
         ignored = invalid | {
             path for parent in content.excluded for path in record if path != parent and edits.is_within(path, parent)
         }
@@ -262,9 +270,10 @@ class Copies:
             common = self._common(content, comparison.withheld)
             can_delete = comparison.withheld != [""]  # The services need something to mount.
             self.notes.append(
-                f"missing here, but not deleted from the copy: {self._listed(content, comparison.withheld)}. "
-                + ('"up --overwrite-copy PATH" deletes one of those paths, and ' if can_delete else "")
-                + f'"up --keep-copy {quote_word(common)}" ends this note'
+                "these local files are missing, but were not deleted from the copy that the services use: "
+                f"{self._listed(content, comparison.withheld)}. "
+                + ('To delete such a path from the copy, run "up --overwrite-copy PATH". ' if can_delete else "")
+                + f'To keep the files and hide this note, run "up --keep-copy {quote_word(common)}"'
             )
         return replace(comparison, record=comparison.record | {path: record[path] for path in ignored & record.keys()})
 
@@ -273,7 +282,7 @@ class Copies:
             return []
         common = self._common(content, comparison.conflicts)
         return [
-            f"Changed both here and by a service: {self._listed(content, comparison.conflicts)}. "
+            f"These files were changed both locally and by a service: {self._listed(content, comparison.conflicts)}. "
             f'Run "up --keep-copy {quote_word(common)}" to keep what the service has written and ignore your edits. '
             'Or run "up --overwrite-copy PATH" for each path where your local version should win. For a directory, '
             "--overwrite-copy also deletes the files that the service has added. For a database, name its directory"

@@ -105,7 +105,8 @@ class Survey:
             address = address or plan.resumption(owner, site).address
             if address and not any(map(owner.owns, site.forwards)):
                 _note(
-                    f'the stack has the address {address}, so its ports are published there. --address "" prevents that'
+                    f"the stack has the address {address}, so its ports are published there. "
+                    'To publish them on the member instead, use --address ""'
                 )
         try:
             address = address and str(ip_address(address))
@@ -144,8 +145,9 @@ class Survey:
             paths.label(path, directory) for path in sorted(copied) if paths.is_below(path, directory)
         ):
             _note(
-                f"the services have copies of {labels}, and what they write does not come back. To add or change a "
-                'file there, do so here and run "up" again. "up --bind PATH" mounts a path itself instead'
+                f"the services have copies of {labels} in volumes, so what they write does not reach your local files. "
+                'To add or change a file, edit it locally and run "up" again. '
+                'To mount a local path directly, run "up --bind PATH"'
             )
 
     def approve(self, stack: Stack, site: ProjectObjects, steps: Sequence[Step], yes: bool) -> None:
@@ -155,10 +157,10 @@ class Survey:
         deletes_files = any(edit.wanted is None for comparison in comparisons for edit in comparison.edits)
         deletes_instance = any((step.action, step.kind) == ("delete", "instance") for step in steps)
         if _new_outside_uses(stack, site):
-            question = f"Carry this out, and let the stack use these paths outside of {self._options.directory}?"
+            question = f"Apply this plan, and let the stack use these paths outside of {self._options.directory}?"
             confirm(client, question, yes, is_routine=True)
         elif deletes_instance or deletes_files or any(step.kind == "path" for step in steps):
-            confirm(client, f"Carry this out in project {stack.owner.project}?", yes, is_routine=True)
+            confirm(client, f"Apply this plan in project {stack.owner.project}?", yes, is_routine=True)
         self._copies.save_records(stack)
 
 
@@ -173,7 +175,9 @@ def outside_inputs(files: Files, stack: str) -> tuple[str, ...]:
     # The first file decides which directory is the project's, and COMPOSE_FILE in `.env` can name any file.
     for named in (*files.paths, files.directory):
         if files.found_in and not named.resolve().is_relative_to(files.found_in):
-            raise Refused([f"{named} leads out of the current directory. If you mean that, name it with --file"])
+            raise Refused(
+                [f"{named} leads out of the current directory. If that is intended, name the Compose file with --file"]
+            )
     directory = str(files.directory)
     found = []
     for path in (path for path in files.inputs(stack) if path not in files.paths):
@@ -215,19 +219,35 @@ def _new_outside_uses(stack: Stack, site: ProjectObjects) -> list[str]:
 
 @click.command()
 @click.option("--protect/--no-protect", default=None, help='Also do what "lxd-node protect" or "unprotect" does.')
-@click.option("--address", help='The fixed address for the ports, or "" for the hosts. By default, as before.')
+@click.option(
+    "--address",
+    help='The fixed address on which to publish the ports, or "" for the member\'s addresses (default: unchanged).',
+)
 @volume_size_option
 @click.option("--remove-orphans", is_flag=True, help="Delete the instances of services that are not in the file.")
-@click.option("--no-deps", is_flag=True, help="Leave the services that SERVICES depend on as they are.")
-@click.option("--bind", multiple=True, metavar="PATH", help="From now on, mount this path itself instead of a copy.")
-@click.option("--no-bind", multiple=True, metavar="PATH", help="From now on, mount a copy of this path again.")
-@click.option("--keep-copy", multiple=True, metavar="PATH", help="Ignore the present local edits in this path.")
+@click.option("--no-deps", is_flag=True, help="Do not start or update the services that SERVICES depend on.")
 @click.option(
-    "--overwrite-copy", multiple=True, metavar="PATH", help="Replace this path in its copy with the local one."
+    "--bind",
+    multiple=True,
+    metavar="PATH",
+    help="From now on, mount this local path directly, instead of a copy in a volume.",
+)
+@click.option("--no-bind", multiple=True, metavar="PATH", help="Undo --bind: mount a copy of this local path again.")
+@click.option(
+    "--keep-copy",
+    multiple=True,
+    metavar="PATH",
+    help="Keep the services' copy of this path, and ignore your current local edits.",
+)
+@click.option(
+    "--overwrite-copy",
+    multiple=True,
+    metavar="PATH",
+    help="Overwrite the services' copy of this path with your local files.",
 )
 @click.option("--dry-run", is_flag=True, help="Only show the plan.")
 @click.option(
-    "-d", "--detach", is_flag=True, expose_value=False, help="Accepted, because services always run detached."
+    "-d", "--detach", is_flag=True, expose_value=False, help="Has no effect: services always run in the background."
 )
 @yes_option
 @click.argument("services", nargs=-1)
@@ -255,13 +275,17 @@ def up(
     repeat the command to continue. A relative PATH starts in the directory of the Compose file.
     """
     if services and (bind or no_bind):
-        raise click.UsageError("--bind and --no-bind apply to all services that mount the path. Name no services")
+        raise click.UsageError(
+            "--bind and --no-bind apply to all services that mount the path. Repeat the command without service names"
+        )
     project = target.project
     owner = project.owner
     site = project.observe()
     was_protected = plan.is_protected(owner, site)
     if protect is None and plan.resumption(owner, site).is_protected and not was_protected:
-        _note('the stack was protected before "down", and is protected again. --no-protect prevents that')
+        _note(
+            'the stack was protected before "down", and is protected again. To leave it unprotected, use --no-protect'
+        )
         protect = True
     survey = Survey(
         target,
@@ -276,7 +300,10 @@ def up(
     )
     stack, site, steps = survey(site)
     orphans = () if remove_orphans else plan.orphans(stack, site)
-    for note in (*stack.notes, *(f"{name} is not in the file. --remove-orphans deletes it" for name in orphans)):
+    for note in (
+        *stack.notes,
+        *(f"{name} is not in the Compose file. To delete that instance, use --remove-orphans" for name in orphans),
+    ):
         _note(note)
     survey.show_copies(stack)
     survey.show_notes(stack, site)
@@ -307,8 +334,8 @@ def up(
                 _note(f"the volume {name} is neither backed up nor moved until {user} has run again. Run: {command}")
                 continue
             pool = project.client.prefix + site.volumes[name]["pool"]
-            command = shell_command("lxc storage volume delete", pool, name, project=owner.project)
-            _note(f'no service mounts the volume {name}. "{command}" deletes its data')
+            command = shell_command("lxd-node storage volume delete", pool, name, project=owner.project)
+            _note(f'no service mounts the volume {name}. To delete the volume and its data, run "{command}"')
 
 
 def _note(text: str) -> None:
@@ -334,17 +361,22 @@ def down(target: Target, volumes: bool, yes: bool, named: tuple[str, ...]) -> No
     With SERVICES, the command only stops those services, and deletes nothing.
     """
     if named and volumes:
-        raise click.UsageError('--volumes is for the whole stack. Delete one volume with "lxc storage volume delete"')
+        raise click.UsageError(
+            '--volumes is for the whole stack. Delete one volume with "lxd-node storage volume delete"'
+        )
     if named:  # Manuals use this before an upgrade. The instances have the stack's protection and its address.
         stop_services(target, named)
-        _note('the instance of a single service is kept. "up" starts it again, with any new image and settings')
+        _note(
+            "the named services were stopped, but their instances are kept. "
+            '"up" starts them again, with any new image and settings'
+        )
         return
     owner = target.project.owner
     site = target.project.observe()
     steps = plan.down(owner, site, with_data=volumes, external=_external_volumes(target) if volumes else ())
     _show_plan(steps)
     if steps:
-        confirm(target.project.client, f"Delete these from project {owner.project}?", yes, is_routine=True)
+        confirm(target.project.client, f"Delete these objects from project {owner.project}?", yes, is_routine=True)
     kept = [] if volumes else plan.data_volumes(owner, site)
     services = [instance["config"].get(SERVICE) for instance in plan.owned_instances(owner, site).values()]
     present = Resumption(plan.is_protected(owner, site), plan.present_address(owner, site, services))
@@ -360,11 +392,17 @@ def down(target: Target, volumes: bool, yes: bool, named: tuple[str, ...]) -> No
         report_change(f"Brought down {owner.stack}", owner.project)
     if kept:
         names = ", ".join(volume["name"] for volume in kept)
-        echo(escape_unprintable(f"Kept the volumes {names}. --volumes deletes them"))
+        echo(escape_unprintable(f"Kept the volumes {names}. To delete them too, use --volumes"))
     elif any(present):
-        _note(f'no volume is left to remember the options of this stack. Pass "{present.options}" to the next "up"')
+        _note(
+            "the options of this stack cannot be saved, because it has no volume left. "
+            f'Pass "{present.options}" to the next "up"'
+        )
     if others := ", ".join(sorted(plan.other_instances(owner, site))):
-        _note(f'the stack still has {others}, which "compose up" has not created. "lxc delete" deletes an instance')
+        _note(
+            f'the stack still has {others}, which "compose up" has not created. '
+            'To delete an instance, use "lxd-node delete"'
+        )
     for network, users in plan.networks_in_use(owner, site).items():
         _note(f"the network {network} is kept, because it is still used by {', '.join(users)}")
 
@@ -411,10 +449,10 @@ def pull(target: Target, yes: bool, services: tuple[str, ...]) -> None:
     known = _known_outside_uses(project.owner, site)
     if new := ", ".join(path for path in inputs if f"reads {path}" not in known):
         _note(f"the stack reads {new}, which is outside of its directory")
-        confirm(project.client, "Pull its images?", yes, is_routine=True)
+        confirm(project.client, "Pull the stack's images?", yes, is_routine=True)
     for reference, names in users.items():
         outdated = ", ".join(names[instance] for instance in executor.pull(project, site, reference, names))
-        echo(f"Pulled {reference}" + (outdated and f': "lxd-node compose up" updates {outdated}'))
+        echo(f"Pulled {reference}" + (outdated and f'. To update {outdated}, run "lxd-node compose up"'))
 
 
 @click.command()

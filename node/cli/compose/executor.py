@@ -72,7 +72,8 @@ def carry_out(steps: Iterable[Step], action: Callable[[Step], None]) -> None:
             action(step)
         except (ApiError, OSError) as error:
             raise ApiError(
-                f"Failed to {replace(step, detail='')}: {error}\nOnce that is solved, repeat the command to continue"
+                f"Failed to {replace(step, detail='')}: "
+                f"{error}\nFix this error, and then repeat the command to continue"
             ) from error
 
 
@@ -231,7 +232,7 @@ class Executor:
         """Give an instance its new image and its new settings, which the daemon applies and rolls back as one."""
         image = site.image_for(service.instance, service.image)
         if image is None:
-            raise ApiError(f"The image {service.image} has been deleted")
+            raise ApiError(f"The image {service.image} has been deleted. Repeat the command to pull it again")
         _create_host_paths(service)
         if service.is_job:
             self._project.stop(site.instances[service.instance])
@@ -289,7 +290,10 @@ class Executor:
                 raise ApiError(_exit_message(service, 0))
             return False
         if "health" not in state:
-            raise ApiError(f'"{service.name}" has no health check. Add one, or wait for service_started')
+            raise ApiError(
+                f'"{service.name}" has no health check. '
+                "Add a healthcheck, or use the condition service_started in depends_on"
+            )
         if state["health"]["status"] == "unhealthy":
             command = shell_command("lxd-node health", service.instance)
             raise ApiError(f'"{service.name}" is unhealthy. See "{command}"')

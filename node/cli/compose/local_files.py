@@ -162,7 +162,7 @@ def read(path: str, size: int, seen: Callable[[bytes], object]) -> Iterator[byte
         while size:
             part = file.read(min(size, _CHUNK))
             if not part:
-                raise OSError(f"{path} has changed while it was being copied")
+                raise OSError(f"{path} has changed while it was being copied. Repeat the command")
             size -= len(part)
             seen(part)
             yield part

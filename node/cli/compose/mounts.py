@@ -121,7 +121,10 @@ class Mounts:
         chosen = {path for path in earlier if not _is_in_any(path, self._options.no_bind)}.union(self._options.bind)
         for path in self._options.no_bind:
             for parent in (parent for parent in chosen if paths.is_below(path, parent)):
-                self._findings.problems.append(f"--no-bind: {path} is a part of {parent}. Name that path instead")
+                self._findings.problems.append(
+                    f"--no-bind: {path} is a part of {parent}, which is mounted directly as a whole. "
+                    f"Name {parent} instead"
+                )
         for path in sorted(chosen):
             if _is_in_any(path, self.bound) or not any(paths.is_below(source, path) for source in sources):
                 continue
@@ -132,7 +135,8 @@ class Mounts:
                 for copied, volume in self._copied.items():
                     if paths.is_below(copied, path) or paths.is_below(path, copied):
                         self._findings.notes.append(
-                            f'{path} lacks what services have written to its copy. That stays in the volume "{volume}"'
+                            f"the local path {path} lacks the data that services have written to its copy. "
+                            f'That data stays in the volume "{volume}"'
                         )
 
     def _undo_binds(self) -> None:
@@ -142,11 +146,11 @@ class Mounts:
                 self.unbound[path] = name
         for path, volume in self._copied.items():
             if _is_in_any(path, self.unbound) and not _is_in_any(path, self._options.keep):
-                command = shell_command("lxc storage volume delete", self._pool(volume), volume)
+                command = shell_command("lxd-node storage volume delete", self._pool(volume), volume)
                 self._findings.problems.append(
-                    f'--no-bind: the volume "{volume}" has the copy of {path} from before --bind. For a new copy, run '
-                    f'"{command}". '
-                    f"To use the old one, add --keep-copy {quote_word(self._label(path))}"
+                    f'--no-bind: the volume "{volume}" still has an old copy of {path}, from before --bind. '
+                    f'To make a new copy, first run "{command}". '
+                    f"To use the old copy, add --keep-copy {quote_word(self._label(path))}"
                 )
         for path, service in self._host_paths():
             if _is_in_any(path, self._options.no_bind) and service not in self._services:
@@ -247,7 +251,7 @@ class Mounts:
         has_size = "size" in config or "volume.size" in self._site.pool["config"] or name in self._site.volumes
         if is_limited and not has_size:
             self._findings.problems.append(
-                "volumes: the project has limits.disk, so each needs a size. Use --volume-size"
+                "volumes: the project has limits.disk, so each volume needs a size. Use --volume-size"
             )
         return Volume(name=name, pool=pool, config=config | self._owner.keys(name))
 
@@ -266,8 +270,8 @@ class Mounts:
             if not definition.get("external"):
                 self._add_volume(name, {"size": str(settings.size(options["size"]))} if options else {})
             elif name not in self._site.volumes:
-                command = shell_command("lxc storage volume create", self._pool(name), name)
-                raise ValueError(f'it is external. Create it with "{command}"')
+                command = shell_command("lxd-node storage volume create", self._pool(name), name)
+                raise ValueError(f'the external volume does not exist. Create it with "{command}"')
         return name
 
     def _derived_name(self, label: str, *identity: str) -> str:
@@ -299,14 +303,17 @@ class Mounts:
         owner = (int(entry.get("uid", 0)), int(entry.get("gid", 0)), int(mode, 8) if isinstance(mode, str) else mode)
         target = str(PurePosixPath(parent, entry.get("target") or entry["source"]))
         if definition.get("environment") and "content" not in definition:
-            raise ValueError(f'"{entry["source"]}" needs the variable {definition["environment"]}. Set it')
+            raise ValueError(
+                f'"{entry["source"]}" needs the variable {definition["environment"]}, which is not set. '
+                "Set the variable"
+            )
         if not definition.get("file"):
             # Docker writes such a file into the container, so the service can change it until it is replaced.
             content = Content(owner=owner, text=definition.get("content") or "")
             return replace(self._copy(name, target, content), read_only=False)
         real = self._resolve(definition["file"])
         if self._files.kind(real) != "file":
-            raise ValueError(f'"{entry["source"]}" has no file at {real}. Create it')
+            raise ValueError(f'"{entry["source"]}" needs the file {real}, which does not exist. Create the file')
         if not self._is_local(real):
             self._outside[name].add(f"reads {real}")
         return self._copy(name, target, Content(real, owner))
@@ -327,7 +334,7 @@ class Mounts:
         if kind == "other" or (is_of_kernel and not is_local):
             raise ValueError(
                 f"{source} is a socket, a device or a part of the host's system. "
-                'Remove it, and add a disk or a device with "lxc config device add" afterwards'
+                'Remove it, and add a disk or a device with "lxd-node config device add" afterwards'
             )
         if kind == "missing" and written in _TIME_ZONE:
             raise ValueError(f"{written} does not exist. Set the variable TZ instead")
@@ -339,7 +346,9 @@ class Mounts:
         outer = [path for path in (*writable, *self._copied) if self._is_local(path) and paths.is_below(source, path)]
         for path in self.bound:
             if paths.is_below(path, source):
-                self._findings.notes.append(f"{name}: {target} does not show what the services write to {path}")
+                self._findings.notes.append(
+                    f"{name}: {target} is a copy, so it does not show what the services write to {path}"
+                )
         if outer:
             return self._writable_bind(min(outer, key=len), source, target, read_only)
         if not is_local and written not in _TIME_ZONE:
@@ -361,24 +370,29 @@ class Mounts:
         is_bound = _is_in_any(source, self.bound)
         copy_instead = f", or copy it with --no-bind {quote_word(self._label(source))}" if is_bound else ""
         if self._site.blocks("devices.disk"):
-            raise ValueError(f"the project cannot mount {source} of the host. Use a named volume{copy_instead}")
+            raise ValueError(
+                f"the project cannot mount {source}, because it is restricted from using paths of the host. "
+                f"Use a named volume{copy_instead}"
+            )
         if self._options.is_remote:
             remedy = copy_instead or ", use a named volume, or move the path into the file's directory"
             raise ValueError(
-                f"{source} would be a path of a member, not of this machine. Run this command on that member{remedy}"
+                f"{source} would be mounted from a cluster member, not from this computer. "
+                f"Run this command on that member{remedy}"
             )
         if not is_bound:
             for volume in filter(self._owner.owns, self._site.volumes.values()):
                 if ORIGINAL in volume["config"] and paths.is_below(source, volume["config"][ORIGINAL]):
                     raise ValueError(
-                        f'the services have their data in the volume "{volume["name"]}", and {source} lacks it. '
-                        f'Write "./{volume["config"][SOURCE]}" to keep that volume, or pass --bind {quote_word(source)}'
+                        f'the volume "{volume["name"]}" has the current data, and {source} is out of date. '
+                        f'To keep using the volume, write "./{volume["config"][SOURCE]}" in the Compose file. '
+                        f"To mount the local files anyway, pass --bind {quote_word(source)}"
                     )
         if not self._is_local(source):
             self._outside[name].add(f"{'reads' if read_only else 'can change'} {source}")
         self._findings.notes.append(
-            f"{name}: {source} is mounted from this host. It is in no backup, and prevents moves and failover of the "
-            f"stack. The service can {'read' if read_only else 'change'} it as root of this host"
+            f"{name}: {source} is mounted from this host. That path is in no backup, and prevents moves and "
+            f"failover of the stack. The service can {'read' if read_only else 'change'} it as root of this host"
         )
         disk = {"type": "disk", "source": source, "path": target, "shift": "true"}
         return disk | ({"readonly": "true"} if read_only else {})
@@ -393,7 +407,8 @@ class Mounts:
             if path != top and paths.is_below(path, top) and not _is_in_any(path, self.bound):
                 raise ValueError(
                     f'a copy of {top} would hide the data of {path}, which is in the volume "{other}". '
-                    'Mount a directory beside it, or run "lxd-node compose down", save that data and delete the volume'
+                    f"Mount a directory that does not contain {path}. "
+                    'Or run "lxd-node compose down", save the data, and delete the volume'
                 )
         # `top` may come from a key that the project's other clients can set, so only the file decides what is read.
         sources = sorted(filter(self._is_local, {entry["real"] for entry in self._binds}))

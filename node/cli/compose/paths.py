@@ -27,7 +27,8 @@ def resolve(path: str, directory: str, files: LocalFiles) -> str:
             following = files.resolve(named)
             if is_below(reached, directory) and following != named:
                 raise ValueError(
-                    f"{named} leads out of the file's directory, to {real}. If you mean that, name that path"
+                    f"{named} is a symlink that leads out of the Compose file's directory, to {real}. "
+                    "If that is intended, name the real path"
                 )
             reached = following
     return real

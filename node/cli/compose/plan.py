@@ -233,23 +233,28 @@ def _conflicts(stack: Stack, site: ProjectObjects) -> list[str]:
     ):
         for name in names:
             if name in present and not stack.owner.owns(present[name]):
-                problems.append(f'The {kind} "{name}" exists, and is not of this stack. Rename it, or use --name')
+                problems.append(
+                    f'The {kind} "{name}" exists, but does not belong to this stack. '
+                    f"Rename the {kind}, or give the stack another name with --name"
+                )
     foreign = other_instances(stack.owner, site)
     # A second instance of such a service would take neither its DNS name nor its ports, but would write to its data.
     renamed = {name: found["config"].get("user.compose.name") for name, found in foreign.items()}
     missing = {service.instance for service in stack.services} - site.instances.keys()
-    renames = [shell_command("lxc rename", name, former) for name, former in renamed.items() if former in missing]
+    renames = [shell_command("lxd-node rename", name, former) for name, former in renamed.items() if former in missing]
     if renames:
-        problems.append(f"An instance of a service has been renamed. Stop it, and run: {' && '.join(renames)}")
+        problems.append(
+            f"An instance of a service has been renamed. Stop the instance, and run: {' && '.join(renames)}"
+        )
     elif foreign and not owned_instances(stack.owner, site):
         problems.append(
             f'A stack "{stack.owner.stack}" exists with {", ".join(sorted(foreign))}, and is not from a Compose '
-            f"file. Unset {STACK} there, or use --name"
+            f"file. Unset {STACK} on those instances, or give the new stack another name with --name"
         )
     if len(places := members(stack, site)) > 1:
         problems.append(
             "A stack runs on one member, but its instances, volumes and host paths are on "
-            f'{", ".join(sorted(places))}. Move them with "lxd-node move" or "lxc storage volume move"'
+            f'{", ".join(sorted(places))}. Move them with "lxd-node move" or "lxd-node storage volume move"'
         )
     return problems
 
@@ -267,8 +272,8 @@ def _second_writers(stack: Stack, site: ProjectObjects) -> list[str]:
         return {(disk["source"], disk["path"]) for disk in disks if disk.get("readonly") != "true"}
 
     return [
-        f"{service.name} would write to the data in {path} together with {name}, which is not in the file. "
-        "Pass --remove-orphans, or put that service back"
+        f"{service.name} would write to the data in {path} together with {name}, which is no longer in the Compose "
+        f"file. Pass --remove-orphans to delete {name}, or put its service back into the file"
         for service in stack.services
         if service.instance not in site.instances and not service.is_one_off
         for name, orphan in orphans(stack, site).items()
@@ -294,12 +299,14 @@ def _abandoned_copies(stack: Stack, site: ProjectObjects) -> list[str]:
         for service, path in new.keys() & last_mounts(stack.owner, site, old) if is_left else ():
             selector = (old["pool"], old["name"])
             project = stack.owner.project
-            keep = shell_command("lxc storage volume set", *selector, f"{SOURCE}={new[service, path]}", project=project)
-            unset = shell_command("lxc storage volume unset", *selector, MOUNTS, project=project)
+            keep = shell_command(
+                "lxd-node storage volume set", *selector, f"{SOURCE}={new[service, path]}", project=project
+            )
+            unset = shell_command("lxd-node storage volume unset", *selector, MOUNTS, project=project)
             problems.append(
-                f'{service} has its data for {path} in the volume "{old["name"]}", and ./{new[service, path]} lacks '
-                f'what it has written. If you have only renamed the directory, run "{keep}". For a new copy, run '
-                f'"lxd-node compose down" and "{unset}"'
+                f'{service} has its data for {path} in the volume "{old["name"]}", but would now get a new copy of '
+                f'./{new[service, path]} without that data. If you have only renamed the directory, run "{keep}". '
+                f'To start from a new copy, run "lxd-node compose down" and "{unset}"'
             )
     return problems
 

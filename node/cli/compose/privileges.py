@@ -29,11 +29,14 @@ def check_added(added: Iterable[str]) -> dict[str, str]:
     """Refuse a `cap_add` that asks for power over the host. A container has all other capabilities without a key."""
     names = _names(added)
     if _ALL in names:
-        raise ValueError("ALL is not supported, because some capabilities act on the host. Name those that it needs")
+        raise ValueError(
+            "ALL is not supported, because some capabilities act on the host. "
+            "Name the capabilities that the service needs"
+        )
     if refused := sorted(names & _HOST_CAPABILITIES):
         raise ValueError(
-            f"not supported: {', '.join(refused)}. Remove that, and do its work on the host, "
-            "for example by loading a kernel module there"
+            f"not supported: {', '.join(refused)}. These capabilities act on the host. Remove them, "
+            "and do that work on the host, for example by loading a kernel module there"
         )
     return {}
 

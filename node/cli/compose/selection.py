@@ -65,7 +65,7 @@ def check_names(known: Collection[str], names: Collection[str]) -> None:
     """Raise ApiError unless each of `names` is among the `known` services of a file."""
     for name in names:
         if name not in known:
-            raise ApiError(f'The file has no service "{name}". Name one of: {", ".join(sorted(known))}')
+            raise ApiError(f'The Compose file has no service "{name}". Name one of: {", ".join(sorted(known))}')
 
 
 def named(stack: Stack, site: ProjectObjects, names: Collection[str], *, with_needed: bool) -> Stack:
@@ -179,4 +179,6 @@ def _recorded_dependencies(instance: Json) -> dict[str, Dependency]:
         recorded = json.loads(instance["config"].get(DEPENDS_ON) or "{}")
         return {name: Dependency(*entry) for name, entry in recorded.items()}
     except (ValueError, TypeError, AttributeError):
-        raise ApiError(f'{instance["name"]} has an invalid {DEPENDS_ON}. Run "lxd-node compose up"') from None
+        raise ApiError(
+            f'{instance["name"]} has an invalid {DEPENDS_ON}. To repair it, run "lxd-node compose up"'
+        ) from None

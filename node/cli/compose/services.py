@@ -121,11 +121,11 @@ def restart(target: Target, services: tuple[str, ...]) -> None:
     _report(target, "Restarted", restarts)
     # With Docker, this is how an edited configuration file takes effect.
     if any(stack.owner.owns(volume) and volume["config"].keys() & {COPY, SOURCE} for volume in site.volumes.values()):
-        echo('Note: if you have edited a file that a service mounts, run "lxd-node compose up" to apply that')
+        echo('Note: if you have edited a file that a service mounts, run "lxd-node compose up" to apply the edit')
 
 
 @click.command()
-@click.option("-a", "--all", "with_one_offs", is_flag=True, help='Also list the containers of "run".')
+@click.option("-a", "--all", "with_one_offs", is_flag=True, help='Also list the temporary containers of "compose run".')
 @format_option
 @click.argument("services", nargs=-1)
 @with_target

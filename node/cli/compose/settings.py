@@ -153,7 +153,9 @@ def restart(policy: str, *, is_job: bool) -> Keys:
     if name and name not in _RESTARTS:
         raise ValueError(f'unknown policy "{policy}". Use one of: {", ".join(_RESTARTS)}')
     if is_job and _RESTARTS.get(name) == "true":
-        raise ValueError(f'another service waits for its completion, which "{policy}" prevents. Use "no"')
+        raise ValueError(
+            f'another service waits for this service to complete, but "{policy}" would restart it forever. Use "no"'
+        )
     is_limited = re.fullmatch("on-failure:[1-9][0-9]{0,5}", policy)
     if policy not in ("", "on-failure:0", name) and not is_limited:  # To Docker, a limit of 0 is none.
         raise ValueError(f'invalid policy "{policy}". Only on-failure takes a number of restarts, as in on-failure:3')
@@ -294,6 +296,8 @@ def without_effect(service: Json) -> list[str]:
 def translate(name: str, value: Any) -> Keys:
     """Return the instance keys for a Compose setting that can be translated without looking at other settings."""
     if name not in _TRANSLATIONS:
-        remedy = alternative([name], 'Remove it, and look for an instance key to add with "lxc config set" afterwards')
+        remedy = alternative(
+            [name], 'Remove it, and look for an instance key to add with "lxd-node config set" afterwards'
+        )
         raise ValueError(f"not supported. {remedy}")
     return _TRANSLATIONS[name](value)

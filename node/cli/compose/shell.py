@@ -51,9 +51,13 @@ class _Session:
 
 
 def _with_session(command: Callable[..., None]) -> Any:
-    @click.option("-u", "--user", default="", metavar="USER[:GROUP]", help="Instead of the service's user.")
-    @click.option("-w", "--workdir", default="", metavar="PATH", help="Instead of the service's working directory.")
-    @click.option("-e", "--env", "variables", multiple=True, metavar="NAME=VALUE", help="Set a variable.")
+    @click.option(
+        "-u", "--user", default="", metavar="USER[:GROUP]", help="Run as this user, instead of the service's user."
+    )
+    @click.option(
+        "-w", "--workdir", default="", metavar="PATH", help="Run in this directory, instead of the service's."
+    )
+    @click.option("-e", "--env", "variables", multiple=True, metavar="NAME=VALUE", help="Set an environment variable.")
     @click.option("-T", "--no-tty", "--no-TTY", "no_tty", is_flag=True, help="Use no terminal, even if there is one.")
     @click.option("-i", "--interactive", is_flag=True, expose_value=False, hidden=True)
     @click.option("-t", "--tty", is_flag=True, expose_value=False, hidden=True)
@@ -79,14 +83,14 @@ def exec_command(target: Target, session: _Session, service: str, command: tuple
     [instance] = target.instances(target.project.observe(), [service])
     if instance["status"] != "Running":
         start = shell_command("lxd-node compose start", service)
-        raise ApiError(f'The service "{service}" is not running. Run "{start}", or use "run"')
+        raise ApiError(f'The service "{service}" is not running. Run "{start}", or use "lxd-node compose run"')
     sys.exit(_execute(target.project, instance, session, _without_separator(command)))
 
 
 @click.command(context_settings=_UP_TO_THE_SERVICE)
-@click.option("--rm", is_flag=True, expose_value=False, help="Accepted, because the container is always deleted.")
+@click.option("--rm", is_flag=True, expose_value=False, help="Has no effect: the container is always deleted.")
 @click.option("--no-deps", is_flag=True, help="Do not bring up the services that SERVICE depends on.")
-@click.option("--entrypoint", metavar="COMMAND", help="Instead of the service's entry point.")
+@click.option("--entrypoint", metavar="COMMAND", help="Use this entry point, instead of the service's.")
 @deployment.volume_size_option
 @yes_option
 @click.argument("service")
@@ -137,12 +141,18 @@ def run(
             image = _image_defaults(instance)
             arguments = invocation.arguments(config, image.get("Entrypoint") or (), image.get("Cmd") or ())
             if invocation.is_init_system(arguments[0], arguments):
-                raise ApiError(f'{arguments[0]} works only as process 1. Use --entrypoint, or "lxd-node compose exec"')
+                raise ApiError(
+                    f'{arguments[0]} works only as process 1, so "compose run" cannot start it. '
+                    'Use --entrypoint, or "lxd-node compose exec"'
+                )
             Executor(project).await_dependencies(stack, stack.services[-1])
             project.start(name)
         status = _execute(project, instance, session, arguments)
         if status == 128 + signal.SIGKILL and _has_ended(project, name):
-            raise ApiError("The container has ended before its command, as it does when its stack moves. Repeat it")
+            raise ApiError(
+                "The temporary container stopped before the command had finished, "
+                "for example because the stack was moved. Repeat the command"
+            )
     sys.exit(status)
 
 
@@ -201,7 +211,9 @@ def _execute(project: Project, instance: Json, session: _Session, arguments: Seq
     try:
         user = invocation.find_user(config, image.get("User") or "", *accounts)
     except InvalidSetting as error:
-        raise ApiError(f"{str(error).rpartition('. ')[0]}. Name another one, or a number, with --user") from None
+        raise ApiError(
+            f"{str(error).rpartition('. ')[0]}. Give another user name or a numeric ID with --user"
+        ) from None
     has_home = "environment.HOME" in config or any(entry.startswith("HOME=") for entry in image.get("Env") or ())
     variables = [] if has_home else [f"HOME={user.home}"]
     for variable in session.variables:

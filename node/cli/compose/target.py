@@ -40,8 +40,15 @@ def _file_options(command: Command, without: Collection[str] = ()) -> Command:
     file_flags = [flag for flag in ("-f", "--file") if flag not in without]
     name_flags = [flag for flag in ("-p", "--name", "--project-name") if flag not in without]
     options = (
-        click.option(*file_flags, "paths", multiple=True, help="A Compose file. Further ones override it."),
-        click.option(*name_flags, "name", default="", help="The stack's name, instead of its file's or directory's."),
+        click.option(
+            *file_flags, "paths", multiple=True, help="A Compose file. If repeated, later files override earlier files."
+        ),
+        click.option(
+            *name_flags,
+            "name",
+            default="",
+            help="The stack's name (default: the name in the Compose file, or that of its directory).",
+        ),
         click.option("--env-file", "env_files", multiple=True, help="A file with variables, instead of .env."),
         click.option("--profile", "profiles", multiple=True, help="Also use the services of this Compose profile."),
     )
@@ -70,7 +77,10 @@ def with_target(command: Command, without: Collection[str] = ()) -> Any:
         files = partial(Files.find, *lists)
         name = name or before.get("name") or files().stack_name()
         if not re.fullmatch("[a-z][a-z0-9_-]*", name):
-            raise ApiError(f'Invalid stack name "{name}". Use --name with a-z, 0-9, "_" and "-", and a letter first')
+            raise ApiError(
+                f'Invalid stack name "{name}". Use --name with a name that begins with a letter and has only a-z, '
+                '0-9, "_" and "-"'
+            )
         command(Target(Project(Client(state_directory(directory)), Owner(name, project)), files), **others)
 
     return directory_option(project_option(_file_options(named, without)))

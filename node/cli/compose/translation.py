@@ -86,9 +86,11 @@ class _Translation:
         with self._at("the file"):
             settings.only(self._document, "name", "version", "services", "volumes", "networks", "secrets", "configs")
             if not self._services:
-                raise ValueError("it has no services, or only those of inactive profiles. Use --profile")
+                raise ValueError(
+                    "it has no services, or only services of inactive profiles. Activate a profile with --profile"
+                )
         if not self._site.pool:
-            self._problems.append('The default profile has no root disk. Add one with "lxc profile device add"')
+            self._problems.append('The default profile has no root disk. Add one with "lxd-node profile device add"')
             raise Refused(self._problems)
         depths = self._depths()
         services = tuple(
@@ -142,7 +144,9 @@ class _Translation:
         for other in sorted(after.keys() - self._services):
             del after[other]
             if (service.get("depends_on") or {}).get(other, {}).get("required", True):
-                self._problems.append(f'{name}.depends_on: "{other}" is not active. Use --profile')
+                self._problems.append(
+                    f'{name}.depends_on: "{other}" is not active. Activate its profile with --profile'
+                )
         config = self._config(name, is_job) | {"boot.autostart.priority": str(100 - depth)}
         config["boot.stop.priority"] = str(depth)
         if after:
@@ -194,12 +198,16 @@ class _Translation:
             and int(config.get("healthcheck.interval", 10)) < _MIN_RESTRICTED_INTERVAL
         ):
             config["healthcheck.interval"] = str(_MIN_RESTRICTED_INTERVAL)
-            self._notes.append(f"{name}: a restricted project probes at most every {_MIN_RESTRICTED_INTERVAL} seconds")
+            self._notes.append(
+                f"{name}: in a restricted project, the health check runs at most every {_MIN_RESTRICTED_INTERVAL} "
+                "seconds"
+            )
         if not self._has_networks:
             config["oci.dns.search"] = ",".join(filter(None, (self._owner.domain, config.get("oci.dns.search"))))
             if service.get("dns"):
                 self._problems.append(
-                    f"{name}.dns: it would not find the other services. Remove it, or use extra_hosts"
+                    f"{name}.dns: with its own DNS servers, the service would not find the other services. "
+                    "Remove dns, or use extra_hosts"
                 )
         if "limits.cpu" in self._site.project and "limits.cpu.allowance" in config:
             milliseconds = int(config["limits.cpu.allowance"].partition("ms")[0])
@@ -211,15 +219,18 @@ class _Translation:
         for service in services:
             if not re.fullmatch("[A-Za-z]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?", service.instance):
                 self._problems.append(
-                    f'{service.name}: "{service.instance}" is no valid host name. Rename the service, or use --name'
+                    f'{service.name}: "{service.instance}" is not a valid host name. Rename the service, or use --name'
                 )
             if seen.setdefault(service.instance, service.name) != service.name:
-                self._problems.append(f'{service.name}: "{seen[service.instance]}" has the same instance. Rename one')
+                self._problems.append(
+                    f'{service.name}: "{seen[service.instance]}" would get the same instance name. '
+                    "Rename one of the two services"
+                )
 
     def _check_protection(self, services: tuple[Service, ...]) -> None:
         problems = list(self._site.failover_problems)
         if names := ", ".join(service.name for service in services if service.uses_host):
-            problems.append(f"{names} would depend on files of this host. Use named volumes")
+            problems.append(f"{names} would depend on files of this host, which cannot fail over. Use named volumes")
         self._problems += [f"--protect: {problem}" for problem in problems]
 
     # Networks
@@ -274,8 +285,8 @@ class _Translation:
             if definition.get("external"):
                 name = definition.get("name") or key
                 if name not in self._site.networks:
-                    command = shell_command("lxc network create", name, flags="--type=overlay")
-                    raise ValueError(f'it is external. Create it with "{command}"')
+                    command = shell_command("lxd-node network create", name, flags="--type=overlay")
+                    raise ValueError(f'the external network does not exist. Create it with "{command}"')
                 return name
         has_ipv6 = definition.get("enable_ipv6") or (":" in self._options.address and key == self._public_network)
         nat = "false" if definition.get("internal") else "true"
@@ -321,16 +332,21 @@ class _Translation:
         remedy = f'Use a project with features.networks=true instead of "{self._owner.project}"'
         definition = self._definition("networks", keys[0])
         if not re.fullmatch("[a-z0-9_-]+", self._owner.project):
-            raise ValueError(f"a project with such a name can have no DNS names on a shared network. {remedy}")
+            raise ValueError(
+                "the services can have no DNS names on a shared network, "
+                f"because the project's name has characters other than a-z, 0-9, _ and -. {remedy}"
+            )
         if keys[1:] or definition.get("internal") or definition.get("external"):
-            raise ValueError(f"this project has only the network of its profile. {remedy}")
+            raise ValueError(
+                f"this project cannot have networks of its own, only the network of its default profile. {remedy}"
+            )
         settings.only(definition, "name", "driver")
         for key, nic in inherited.items():
             network = self._site.networks.get(nic.get("network") or nic.get("parent", ""), {})
             if network.get("type") in ("bridge", "overlay"):
                 aliases = [f"{alias}.{self._owner.domain}" for alias in self._aliases(name, keys[0])]
                 if any("," in alias for alias in aliases):  # Its first part would be outside of the stack's domain.
-                    raise ValueError(f'a host name or alias of "{name}" has a comma. Remove it')
+                    raise ValueError(f'a host name or alias of "{name}" has a comma. Remove the comma')
                 return {key: nic | {"dns.aliases": ",".join(aliases)}}
         raise ValueError(f"the default profile has no NIC on a managed bridge or an overlay. {remedy}")
 
@@ -403,17 +419,23 @@ class _Translation:
             return ""
         public = [name for name, ports in self._ports.items() if any(map(self._is_forwarded, ports))]
         if not self._has_networks:
-            raise ValueError("the project cannot have forwards. Use one with features.networks=true")
+            raise ValueError("this project cannot have fixed addresses. Use a project with features.networks=true")
         if not public and self._document.get(INACTIVE) and self._site.forwards:
             return ""  # The address may serve only the services of inactive profiles.
         if not public:
-            raise ValueError("no service publishes a port on all addresses. Add one to ports")
+            raise ValueError(
+                "no service publishes a port for the fixed address. "
+                "Add an entry without an IP address to the ports of a service"
+            )
         common = set.intersection(*(set(_memberships(self._services[name])) for name in public))
         # That network has the services' default route, and an internal one would cut them off from the internet.
         for key in sorted(common, key=lambda key: (bool(self._definition("networks", key).get("internal")), key)):
             if not self._definition("networks", key).get("external"):
                 return key
-        raise ValueError(f"an address belongs to one network of the stack. Put {', '.join(public)} on the same")
+        raise ValueError(
+            "a fixed address leads to only one network of the stack. "
+            f"Put {', '.join(public)} on the same network, which must not be external"
+        )
 
     def _publish(self, name: str) -> list[Port]:
         """Add a service's ports to the forward, and return those that need a proxy device."""
@@ -423,20 +445,25 @@ class _Translation:
                 for other, ports in self._ports.items():
                     taken = ((port.host, port.protocol, port.address) for port in ports)
                     if other < name and (port.host, port.protocol, port.address) in taken:
-                        raise ValueError(f'"{other}" publishes {port.host} too. Change one of them')
+                        raise ValueError(
+                            f'"{other}" publishes {port.host} too. Change the port of one of the two services'
+                        )
                 if self._is_forwarded(port):
                     self._forward(name, port)
                     continue
                 if self._site.blocks("devices.proxy"):
                     raise ValueError(
-                        f"the project cannot publish {port.host} on a host. "
+                        f"the restricted project cannot publish {port.host} on a member's address. "
                         "Use --address, or set restricted.devices.proxy=allow"
                     )
                 address = ip_address(port.address or "::")
                 if address.is_unspecified and port.protocol == "tcp" and port.host in self._site.api_ports:
                     raise ValueError(f"lxd-node's API listens on {port.host}. Publish another port, or use --address")
                 if self._options.protect and not (address.is_unspecified or address.is_loopback):
-                    raise ValueError(f"{address} would not follow a failover. Remove it, and use --address")
+                    raise ValueError(
+                        f"{address} would not follow a failover. "
+                        "Remove that address from the port, and give a fixed address with --address"
+                    )
                 proxied.append(replace(port, serves_ipv6=self._serves_ipv6(name)))
         return proxied
 

@@ -62,7 +62,10 @@ def command_problems(services: Mapping[str, Json]) -> Iterator[str]:
     for name, service in services.items():
         for key in ("entrypoint", "command"):
             if isinstance(service.get(key), str) and not _SAME_WORDS.fullmatch(service[key]):
-                yield f"{name}.{key}: it has a shell operator, or a backslash in double quotes. Write it as a list"
+                yield (
+                    f"{name}.{key}: the command has a shell operator, or a backslash in double quotes. "
+                    "Write the command as a list"
+                )
 
 
 def _scalars(top: yaml.Node | None) -> Iterator[yaml.ScalarNode]:
@@ -103,27 +106,28 @@ def _variable_problems(
                 if not name:
                     yield (
                         entry.line,
-                        "a dollar sign is not of the form ${NAME}. If it is no variable, use single quotes",
+                        "a dollar sign is not of the form ${NAME}. "
+                        "If you do not mean a variable, put the value in single quotes",
                     )
                     continue
                 value = earlier.get(name, os.environ.get(name))
                 if name in earlier and (name in os.environ or name in outer):
-                    yield entry.line, "it uses a variable that is set both in this file and outside of it"
+                    yield entry.line, "the line uses a variable that is set both in this file and outside of it"
                 elif value is None and is_for_service:
-                    yield entry.line, "it uses a variable that is set neither in this file nor in the environment"
+                    yield entry.line, "the line uses a variable that is set neither in this file nor in the environment"
                 elif match["default"] and value is not None and (not value or "$" in value):
-                    yield entry.line, "it gives a default to a variable that may be empty"
+                    yield entry.line, "the line gives a default to a variable that may be empty"
         earlier[entry.name] = entry.value or ""
 
 
 def _syntax_problem(entry: Assignment, *, is_for_service: bool) -> str:
     if not entry.name or (entry.value is None and not is_for_service):
-        return "it is not of the form NAME=VALUE"
+        return "the line is not of the form NAME=VALUE"
     value = entry.value or ""
     if entry.quote == "'" and ("${" in value or "\\\\" in value):
-        return "it has ${ or two backslashes in single quotes"
+        return "the line has ${ or two backslashes in single quotes"
     if entry.quote == '"' and set(re.findall(r"\\(.)", value)) & set("$0'"):
-        return "it has an escape sequence that only one version knows"
+        return "the line has an escape sequence that Compose 1 and Compose 2 read differently"
     if not entry.quote and "\t#" in value:
         return "a comment follows a tab. Use a space"
     return ""

@@ -206,7 +206,7 @@ def test_one_off_leaves_a_stack_protected_and_ends_when_that_leaves(
             owner.start().wait_ready()
             failover.set_threshold(api, failover.PATIENT)
         assert running.result().returncode
-        assert event == "crash" or b"as it does when its stack moves" in running.result().stderr
+        assert event == "crash" or b"because the stack was moved" in running.result().stderr
 
     within(30, "the one-off is deleted", lambda: not one_offs(api))
     within(30, "the service has the data", lambda: run_in(api, "safe-web", "cat /data/written"))

@@ -315,7 +315,7 @@ def test_override_that_leads_out_is_refused(project: Project, monkeypatch: pytes
     project.install(2)
     downloaded(project, monkeypatch, service(""))
     Path("compose.override.yaml").symlink_to("../private/compose.yaml")
-    with pytest.raises(ApiError, match="name it with --file"):
+    with pytest.raises(ApiError, match="name the Compose file with --file"):
         deployment.outside_inputs(Files.find([]), "shop")
     assert not deployment.outside_inputs(Files.find(["compose.yaml", "compose.override.yaml"]), "shop")
 

@@ -195,7 +195,7 @@ def test_paths_outside_of_the_directory_need_consent_once(
     path = write_stack(tmp_path / "nosy", {"services": {"web": service | {"env_file": "web.env"}}})
     (path.parent / "web.env").symlink_to("../private.env")
     for argv in (("up",), ("run", "web", "true")):
-        assert f"leads out of the file's directory, to {tmp_path}/private.env" in compose(
+        assert f"out of the Compose file's directory, to {tmp_path}/private.env" in compose(
             api, path, *argv, succeeds=False
         )
     write_stack(path.parent, {"services": {"web": service | {"env_file": "../beside.env"}}})

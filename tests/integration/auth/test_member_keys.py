@@ -70,7 +70,7 @@ def test_forced_removal_warns_about_custom_certificate(directory: Path) -> None:
             "the new certificate is in use",
             lambda: two[1].get("/1.0")["environment"]["certificate"] == pair.certificate,
         )
-        assert b"Replace both" in two[1].command("cluster", "remove", "--force", "--yes", "m2").stdout
+        assert b"replace the certificate and" in two[1].command("cluster", "remove", "--force", "--yes", "m2").stdout
     finally:
         two.stop()
 

@@ -223,7 +223,7 @@ def test_lxd_node_uses_the_remote_of_lxc(cluster: Cluster, newcomer: Client) -> 
     member.delete(newcomer.url)
     within(30, "the client is not trusted", lambda: "does not trust your certificate" in run("trash", "list"))
     shutil.copy(conf / "client.crt", conf / "servercerts/corp.crt")
-    assert "is not the one that lxc has accepted" in run("trash", "list")
+    assert "has changed since the remote was added" in run("trash", "list")
 
 
 def test_client_sees_only_whether_failover_is_on(cluster: Cluster, tenant: Client) -> None:

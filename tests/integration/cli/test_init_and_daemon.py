@@ -57,7 +57,7 @@ def test_interactive_init_then_join_and_remove_member(servers: Cluster) -> None:
     gone = first.command("cluster", "show", "beta", check=False)
     assert (gone.returncode, gone.stderr.decode().strip()) == (
         1,
-        "Error: there is no member called beta; see lxd-node cluster list",
+        "Error: there is no member called beta. See: lxd-node cluster list",
     )
 
 

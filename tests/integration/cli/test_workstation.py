@@ -19,7 +19,7 @@ def test_client_installs_without_a_compiler_or_nodejs(directory: Path) -> None:
 
     assert run("--version").stdout.startswith("lxd-node 0.")
     assert "backup" in run("--help").stdout
-    assert "lxc remote add" in run("status").stderr
+    assert "lxd-node remote add" in run("status").stderr
     for command in HOST_COMMANDS:
         done = run(*command.split())
         assert done.returncode == 1 and "install the Debian package lxd-node" in done.stderr

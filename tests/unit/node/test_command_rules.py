@@ -305,7 +305,7 @@ def test_destructive_command_shows_its_effect_and_asks_before_any_change(shell: 
 def test_without_a_terminal_a_command_does_what_the_manual_says(shell: Shell, name: str) -> None:
     refusing, routine = re.findall(r"^\| It .*", (ROOT / "doc/command-line.md").read_text(), re.MULTILINE)
     if re.search(f"`{name}( --[a-z-]+)?`", refusing):
-        with pytest.raises(click.ClickException, match="no terminal to ask on. Use --yes"):
+        with pytest.raises(click.ClickException, match="no terminal to ask for confirmation. Use --yes"):
             shell.run(name, is_terminal=False)
         assert shell.run(name, is_terminal=False, answer="n\n") == 130
     else:

@@ -114,7 +114,7 @@ def test_ports_of_both_versions(entry: Any, port: Port) -> None:
 @pytest.mark.parametrize(
     ("service", "context", "message"),
     [
-        ({"build": {"context": "."}, "image": None}, {}, "web.build: not supported. Build and push"),
+        ({"build": {"context": "."}, "image": None}, {}, "web.build: not supported. Build the image"),
         ({"cap_drop": ["FLY"]}, {}, 'web.cap_drop: Unknown capability "FLY"'),
         ({"security_opt": ["seccomp:unconfined"]}, {}, "security.syscalls.deny"),
         ({"security_opt": ["no-new-privileges:maybe"]}, {}, "Write no-new-privileges:true"),
@@ -132,14 +132,14 @@ def test_ports_of_both_versions(entry: Any, port: Port) -> None:
         ({"volumes": ["/var/run/docker.sock:/s:ro"]}, {}, "Docker socket"),
         ({"volumes": ["/proc:/host"]}, {}, "host's system"),
         ({"volumes": ["/shop/a:/a:rshared"]}, {}, "rshared"),
-        ({"volumes": ["v:/a"]}, {"top": {"volumes": {"v": {"external": True}}}}, "volumes.v: it is external"),
+        ({"volumes": ["v:/a"]}, {"top": {"volumes": {"v": {"external": True}}}}, "volumes.v: the external volume"),
         ({"volumes": ["v:/a"]}, {"top": {"volumes": {"v": {"driver_opts": {"type": "nfs"}}}}}, "volumes.v: not sup"),
         ({"networks": {"n": {"ipv4_address": "10.0.0.2"}}}, {}, "ipv4_address"),
         ({"secrets": [{"source": "s"}]}, {"top": {"secrets": {"s": {"environment": "S"}}}}, "the variable S"),
         ({"links": ["web"]}, {}, "cycle"),
         ({"ports": ["80:80"]}, {"site": RESTRICTED}, "Use --address"),
         ({"volumes": ["/srv:/a"]}, {"site": RESTRICTED}, "cannot mount /srv"),
-        ({"volumes": ["/srv:/a"]}, {"is_remote": True}, "not of this machine"),
+        ({"volumes": ["/srv:/a"]}, {"is_remote": True}, "not from this computer"),
         ({"volumes": ["/a"]}, {"site": replace(SITE, project={"limits.disk": "1GB"})}, "--volume-size"),
         ({"volumes": ["/srv:/a"]}, {"protect": True}, "files of this host"),
         ({"ports": ["10.0.0.1:80:80"]}, {"protect": True}, "would not follow"),
@@ -227,7 +227,7 @@ def test_renamed_directory_does_not_return_a_service_to_its_first_data(is_down: 
     site = brought_down(site) if is_down else site
     renamed = {"db": {"volumes": ["/shop/state:/db", "/shop/other:/other"]}}
     [(name, volume)] = site.volumes.items()
-    with pytest.raises(Refused, match=f"lxc storage volume set fast {name} user.compose.source=state "):
+    with pytest.raises(Refused, match=f"lxd-node storage volume set fast {name} user.compose.source=state "):
         plan.up(stack_of(renamed, site), site)
     volume["config"]["user.compose.source"] = "state"
     stack = stack_of({"db": {"volumes": ["/shop/state:/db", "/shop/data:/other"]}}, site)
@@ -502,7 +502,7 @@ def test_renamed_service_is_not_created_a_second_time() -> None:
     stack = stack_of({"a": {}, "b": {}})
     site = brought_up(stack)
     instances = {"shop-a": site.instances["shop-a"], "new": site.instances["shop-b"] | {"name": "new"}}
-    with pytest.raises(Refused, match="lxc rename new shop-b"):
+    with pytest.raises(Refused, match="lxd-node rename new shop-b"):
         plan.up(stack, replace(site, instances=instances))
 
 
@@ -639,7 +639,7 @@ def test_bound_path_becomes_a_copy_on_request() -> None:
 
 def test_copy_from_before_bind_returns_only_on_request() -> None:
     before = stack_of(INBOX)
-    assert "lacks what services have written" in stack_of(INBOX, brought_up(before), bind=("/shop/in",)).notes[0]
+    assert "lacks the data that services" in stack_of(INBOX, brought_up(before), bind=("/shop/in",)).notes[0]
     site = bound_site(brought_up(before))
     with pytest.raises(Refused, match="from before --bind"):
         stack_of(INBOX, site, no_bind=("/shop/in",))
@@ -651,7 +651,7 @@ def test_copy_from_before_bind_returns_only_on_request() -> None:
     [
         ({"bind": ("/shop/other",)}, "no service mounts /shop/other"),
         ({"bind": ("/shop/in",), "protect": True}, "files of this host"),
-        ({"bind": ("/shop/in",), "is_remote": True}, "not of this machine"),
+        ({"bind": ("/shop/in",), "is_remote": True}, "not from this computer"),
         ({"bind": ("/shop/in",), "site": RESTRICTED}, "cannot mount /shop/in"),
         ({"bind": ("/shop/in",), "no_bind": ("/shop/in/a.txt",)}, "is a part of /shop/in"),
     ],
@@ -672,7 +672,7 @@ def test_copy_never_turns_back_into_its_stale_path() -> None:
     before = stack_of({"db": {"volumes": ["/shop/data:/data"]}})
     site = brought_up(before)
     assert stack_of({"db": {"volumes": ["/shop/data:/data:ro"]}}, site).volumes == before.volumes
-    with pytest.raises(Refused, match="/shop/data lacks it"):
+    with pytest.raises(Refused, match="/shop/data is out of date"):
         stack_of({"db": {"volumes": ["/shop/data:/data"]}}, site, directory="/moved")
 
 

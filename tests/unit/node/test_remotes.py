@@ -89,11 +89,11 @@ def outcome(monkeypatch: pytest.MonkeyPatch, line: str, variables: dict[str, str
         ("shutdown", FAR, "/var/lib/lxd-node /1.0"),
         ("failover drain", FAR | {"LXD_DIR": "/here"}, "/here /1.0"),
         ("cluster recover", FAR, "/var/lib/lxd-node /internal/cluster/recover"),
-        ("health web", FAR | {"LXD_DIR": "/here"}, 'LXD_DIR is /here, but the default remote of lxc is "far"'),
+        ("health web", FAR | {"LXD_DIR": "/here"}, 'LXD_DIR is /here, but the default remote is "far"'),
         ("health far:web --dir /here", {}, "--dir names a daemon of this host"),
-        ("health far:web --remote other", {}, "A command uses one remote"),
-        ("trash delete far:a b", {}, "A command uses one remote"),
-        ("trash delete a far:b", {}, "A command uses one remote"),
+        ("health far:web --remote other", {}, "A command can use only one remote"),
+        ("trash delete far:a b", {}, "A command can use only one remote"),
+        ("trash delete a far:b", {}, "A command can use only one remote"),
         ("health farr:web", {}, 'The remote "farr" doesn\'t exist'),
         ("health :web", {}, 'The remote "" doesn\'t exist'),
         ("health web --remote=", {}, 'The remote "" doesn\'t exist'),
@@ -127,7 +127,7 @@ def test_suggested_command_does_not_silently_go_to_another_server(
         raise ApiError(message)
 
     monkeypatch.setattr(Client, "request", refuse)
-    assert outcome(monkeypatch, line, {"LXC_REMOTE": default}).partition("lxc remote switch ")[2] == remote
+    assert outcome(monkeypatch, line, {"LXC_REMOTE": default}).partition("lxd-node remote switch ")[2] == remote
 
 
 def test_status_says_that_its_remedies_are_for_its_remote(
@@ -137,7 +137,7 @@ def test_status_says_that_its_remedies_are_for_its_remote(
     report = {"findings": [finding | {"is_acknowledged": False, "incident": None}], "unchecked": {}, "protection": {}}
     monkeypatch.setattr(Client, "request", lambda *_: report)
     lxd_node.main(["status", "far:"], standalone_mode=False)
-    assert capsys.readouterr().out.endswith("lxc remote switch far\n")
+    assert capsys.readouterr().out.endswith("lxd-node remote switch far\n")
 
 
 @pytest.mark.parametrize(
@@ -237,7 +237,7 @@ def default_interrupt() -> Iterator[None]:
 @pytest.mark.usefixtures("default_interrupt")
 @pytest.mark.parametrize("moment", ["POST", "between", "GET"])
 @pytest.mark.parametrize(
-    ("status", "message"), [(200, "was cancelled"), (400, "not cancelled: No. See: lxc operation")]
+    ("status", "message"), [(200, "was cancelled"), (400, "not cancelled: No. See: lxd-node operation")]
 )
 def test_interrupt_cancels_the_operation(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], moment: str, status: int, message: str
