@@ -14,7 +14,7 @@ _COLUMNS = ("address", "project", "network", "type", "instances", "location", "i
 
 @click.group()
 def address() -> None:
-    """Manage the fixed addresses, which the forwards and load balancers of overlays listen on."""
+    """Manage fixed addresses: the addresses of your LAN that lead to an instance on any member."""
 
 
 @address.command("list")

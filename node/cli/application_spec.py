@@ -35,7 +35,10 @@ class Port:
     serves_ipv6: bool = False
 
     def is_for(self, fixed_address: str) -> bool:
-        """Return whether the port is to be published on `fixed_address`. False if it names another address."""
+        """Return whether to publish the port on `fixed_address`, which is so unless the port names another address.
+
+        If `fixed_address` is "", the result is False.
+        """
         return bool(fixed_address) and self.address in ("", "0.0.0.0", "::", fixed_address)
 
 

@@ -7,7 +7,7 @@ from lxdnode.node.cli.output import echo, escape_unprintable
 
 
 def current_project() -> str:
-    """Return the project that `lxc project switch` has chosen for the running command's remote.
+    """Return the project that `lxd-node project switch` has chosen for the running command's remote.
 
     Raises:
         ApiError: The configuration of `lxc` exists but cannot be read, or the remote is ambiguous.

@@ -41,7 +41,7 @@ def roles(directory: str | None, style: str) -> None:
 @directory_option
 @format_option
 def entitlements(directory: str | None, style: str) -> None:
-    """List the entitlements, which `auth explain` and `auth group allow` take."""
+    """List the entitlements, which are the single permissions that `auth explain` and `auth group allow` take."""
     entities = Client(state_directory(directory)).request("GET", "/1.0/metadata/configuration")["entities"]
     rows = [entitlement | {"on": kind} for kind, entity in entities.items() for entitlement in entity["entitlements"]]
     show(rows, ("name", "on", "description"), style)
@@ -97,7 +97,7 @@ def _change_role(directory: str | None, url: str, who: str, role: dict[str, str]
 def list_grants(directory: str | None, style: str) -> None:
     """List who has which common role.
 
-    A certificate can also have access without a role. To see that access, run `lxc config trust list`.
+    A certificate can also have access without a role. To see that access, run `lxd-node config trust list`.
     """
     rows = Client(state_directory(directory)).request("GET", _GRANTS)
     for row in rows:
@@ -203,7 +203,7 @@ def list_identities(directory: str | None, style: str) -> None:
 def create(directory: str | None, groups: tuple[str, ...], name: str, certificate: TextIO | None) -> None:
     """Create a TLS identity, which has no access until it gets a role or a group.
 
-    Without a CERTIFICATE file in PEM format, print a token for `lxc remote add REMOTE TOKEN`.
+    Without a CERTIFICATE file in PEM format, print a token for `lxd-node remote add REMOTE TOKEN`.
     """
     body: dict[str, Any] = {"name": name.removeprefix("tls/"), "groups": groups}
     body |= {"certificate": certificate.read()} if certificate else {"token": True}

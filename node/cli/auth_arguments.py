@@ -31,7 +31,7 @@ def scope(project: str | None, instance: str | None) -> dict[str, str]:
 
 
 def permission(entitlement: str, project: str | None, instance: str | None) -> dict[str, str]:
-    """Return the API's permission for an entitlement on an instance, else on a project, else on the server."""
+    """Build a permission for the API: on the instance if one is given, else on the project, else on the server."""
     project = scope(project, instance)["project"]
     if instance:
         url = f"{object_url('/1.0/instances', instance)}?project={quote(project, safe='')}"
@@ -42,22 +42,24 @@ def permission(entitlement: str, project: str | None, instance: str | None) -> d
 
 
 def provider_group(who: str) -> str | None:
-    """Return NAME if the argument has the form provider-group/NAME."""
+    """Return NAME if the argument has the form provider-group/NAME, which means a group of the identity provider."""
     return who.removeprefix(_PROVIDER_GROUP) if who.startswith(_PROVIDER_GROUP) else None
 
 
 def reference(identity: dict[str, Any]) -> str:
-    """Return METHOD/ID for an identity of the API."""
+    """Return the unique name of an identity from the API: its authentication method and its ID, as METHOD/ID."""
     return f"{identity['authentication_method']}/{identity['id']}"
 
 
 def shorten(full: str) -> str:
-    """Return the shortest form of METHOD/ID that `find_identity` accepts."""
+    """Shorten an identity's METHOD/ID for display, to a form that `find_identity` still accepts."""
     return full[: full.index("/") + 1 + _SHORT_ID]
 
 
 def find_identity(client: Client, who: str) -> str:
-    """Return METHOD/ID for an email address, a name or the start of an ID, each with or without METHOD/.
+    """Look up the identity that the user means, and return its authentication method and ID as METHOD/ID.
+
+    `who` is an email address, a name or the start of an ID, optionally after METHOD/.
 
     Raises:
         ApiError: No identity matches, or several do.

@@ -83,7 +83,7 @@ class Login:
 
 
 def login_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options of `Login` to a command, which gets them as `login`."""
+    """Add the options for logging in to a backup server to a command, which receives them as one `Login`."""
 
     @click.option("--ssh-identity", type=_FILE, help="SFTP: a private key without a passphrase.")
     @click.option("--ssh-host-key", help='SFTP: the server\'s public key, such as "ssh-ed25519 AAAA...".')

@@ -33,9 +33,9 @@ _from_option = click.option("--from", "source", metavar="TARGET", help="Use only
 
 @click.group(commands=[target, recover])
 def backup() -> None:
-    """Back up stacks, instances, volumes, images and the configuration to other sites, and restore them.
+    """Back up stacks, instances, volumes, images and the configuration off-site, and restore them.
 
-    Two commands protect everything: `lxd-node backup target add` and `lxc config set backups.schedule @daily`.
+    Two commands protect everything: `lxd-node backup target add` and `lxd-node config set backups.schedule @daily`.
     """
 
 

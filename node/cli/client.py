@@ -24,7 +24,10 @@ if TYPE_CHECKING:
 
 DEFAULT_DIRECTORY = "/var/lib/lxd-node"
 CHOSEN_REMOTE = "lxdnode.remote"
-"""The key in click's `Context.meta` of the running command's `Remote`. Without one, the command uses this host."""
+"""The key under which click's `Context.meta` stores the `Remote` that the running command talks to.
+
+If the key is not set, the command talks to the daemon of this host.
+"""
 _CONNECT_TIMEOUT = 10.0
 _KEEPALIVE = [(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)] + [
     (socket.IPPROTO_TCP, getattr(socket, name), value)
@@ -60,7 +63,7 @@ class Remote:
 
     @property
     def socket(self) -> Path | None:
-        """The Unix socket, or None for HTTPS."""
+        """The path of the remote's Unix socket, or None if the remote is reached over HTTPS."""
         if not self.address.startswith("unix:"):
             return None
         return Path(self.address.removeprefix("unix:").removeprefix("//") or state_directory() / "unix.socket")

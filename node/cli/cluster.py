@@ -71,7 +71,7 @@ def show_member(directory: str | None, name: str, style: str) -> None:
 @click.argument("name")
 @format_option
 def evacuation_plan(directory: str | None, action: str, name: str, style: str) -> None:
-    """Show what "lxc cluster evacuate NAME" would do with each instance and fixed address. Nothing is changed."""
+    """Show what "lxd-node cluster evacuate NAME" would do with each instance and fixed address."""
     url = f"/1.0/cluster/members/{quote(name, safe='')}/evacuation?mode={quote(action, safe='')}"
     plan = Client(state_directory(directory)).request("GET", url)
     rows = [row | {"volumes": " ".join(row["volumes"])} for row in plan["instances"]]
@@ -149,7 +149,7 @@ def join(
 ) -> None:
     """Join this server to a cluster.
 
-    To get a TOKEN, run `lxc cluster add NAME` on a member of the cluster. If TOKEN is `-`, the token is read from
+    To get a TOKEN, run `lxd-node cluster add NAME` on a cluster member. If TOKEN is `-`, the token is read from
     standard input. To join with the trust password instead, give a member's address (host[:port]) as TOKEN.
 
     If you join with a token on a terminal, the command asks which disk to use for the pool of the default profile,

@@ -34,7 +34,7 @@ HOST_COMMANDS = frozenset(
         "waitready",
     }
 )
-"""The commands and groups that are about the host on which they run. They never use a remote."""
+"""The commands and command groups that act on the host on which they run, and so never use a remote server."""
 _IGNORE_DEFAULT_REMOTE = ("doctor",)
 """The commands that are about this host unless their command line names a remote."""
 _PREFIXED = ("name", "names", "id", "ids", "instance", "entry", "entries", "network", "services", "who")

@@ -78,7 +78,7 @@ class Trial:
         self._report: dict[str, Any] = {"findings": [], "passed": [], "skipped": {}}
 
     def run(self) -> dict[str, Any]:
-        """Run the test, and return a report in the form that `lxd-node doctor` uses.
+        """Boot a temporary virtual machine, and return a report in the form that `lxd-node doctor` uses.
 
         Whatever the test has created is deleted again, even after a signal.
         """

@@ -30,7 +30,7 @@ _DIVERGED = "/1.0/diverged-data"
 
 @click.group()
 def failover() -> None:
-    """Manage the instances that restart on another member when theirs fails."""
+    """Manage protected instances, which restart on another member when their own member fails."""
 
 
 @failover.command("list")
@@ -180,7 +180,7 @@ def list_diverged(directory: str | None, project: str, all_projects: bool, style
 def open_diverged(directory: str | None, project: str, name: str) -> None:
     """Turn the diverged data NAME into stopped instances, with their snapshots and custom volumes.
 
-    Use "lxc file pull" to read the files of a stopped container, including the files on its volumes. When you are done,
+    Use "lxd-node file pull" to read the files of a stopped container and of its volumes. When you are done,
     delete the new instances and their volumes.
 
     Nothing is started, and the new instances get none of the addresses and ports of the live instances.

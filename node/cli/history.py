@@ -59,7 +59,7 @@ def history(
 ) -> None:
     """Show the history of changes to the cluster: what changed, when, and who requested it.
 
-    The table has each action once, in words. --diff, JSON and YAML have every transaction as it is stored.
+    The table summarizes each action in words. --diff, JSON and YAML show every database transaction as it is stored.
 
     Examples:
 
@@ -98,7 +98,7 @@ def revert(outer_directory: str | None, /, directory: str | None, id: str) -> No
 def collect(fetch_page: Callable[[dict[str, str]], Any], wanted: dict[str, Any]) -> Iterator[dict[str, Any]]:
     """Yield history entries, fetching them page by page with `fetch_page`.
 
-    A missing range yields {"gap": [from, to]}.
+    For a range of changes that is no longer in the history, yield {"gap": [first, last]}.
     """
     left = wanted["limit"] or (None if wanted["since"] else _LAST)
     values = {name: str(value) for name, value in wanted.items() if value}

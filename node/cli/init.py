@@ -275,7 +275,7 @@ def _summary(document: preseed.Preseed, free: int) -> str:
 
 
 def limitations(document: preseed.Preseed, drivers: Drivers) -> list[str]:
-    """Return what would keep the instances of a new server from failing over with their addresses, with remedies."""
+    """Return notes on the parts of a new server's setup that are not ready for failover, such as a `dir` pool."""
     notes = []
     for pool in document.get("storage_pools", ()):
         driver = drivers[pool["driver"]]

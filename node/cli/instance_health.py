@@ -16,7 +16,10 @@ from lxdnode.node.cli.output import echo, escape_unprintable, format_option, sho
 @format_option
 @click.argument("name", default="")
 def health(directory: str | None, project: str, style: str, name: str) -> None:
-    """List the health of a project's running instances, or show that of NAME with the output of a failed probe."""
+    """List the health of a project's running instances.
+
+    With NAME, show only that instance, including the output of a failed health check.
+    """
     client = Client(state_directory(directory))
     query = f"project={quote(project, safe='')}"
     if name:

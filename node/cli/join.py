@@ -23,7 +23,7 @@ _RESPONSE_TIMEOUT = 60.0
 
 
 class JoinToken(msgspec.Struct, frozen=True):
-    """The content of a token that `lxc cluster add` has printed. `fingerprint` is that of the cluster certificate."""
+    """The content of a token that `cluster add` has printed. `fingerprint` is that of the cluster certificate."""
 
     server_name: str
     fingerprint: str
@@ -61,13 +61,16 @@ def with_token(client: Client, text: str, request: dict[str, Any]) -> dict[str, 
 
 
 def choose_disk(client: Client, text: str, given: list[dict[str, str]]) -> list[dict[str, str]]:
-    """Return the `member_config` entries that say where this server keeps the pool of the cluster's root disks.
+    """Choose the disk or file on which a joining server keeps the cluster's pool for root disks.
 
     On a terminal, the user chooses a disk or a loop file. Otherwise a preallocated file gets the suggested size.
 
     Args:
         text: A join token.
         given: The `member_config` entries from the user. Any entries for that pool take precedence.
+
+    Returns:
+        The `member_config` entries for the join request.
     """
     pool = _root_pool(text.strip())
     if not pool or not storage_drivers.fetch(client).get(pool["driver"], {}).get("takes_disk"):

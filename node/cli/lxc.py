@@ -95,7 +95,10 @@ def parse(words: list[str]) -> CommandLine:
 
 
 def end_of_name(words: list[str], count: int) -> int:
-    """Return how many words it takes to reach `count` names, or the number of words if there are fewer names."""
+    """Return the position in `words` just after the first `count` words that are neither options nor their values.
+
+    If there are fewer such words, return the length of `words`.
+    """
     return next((end for end in range(len(words)) if len(parse(words[:end]).names) == count), len(words))
 
 

@@ -25,7 +25,7 @@ from lxdnode.node.cli.output import echo, escape_unprintable, format_option, rep
 def pull(directory: str | None, project: str, aliases: tuple[str, ...], auto_update: bool, reference: str) -> None:
     """Import an image from an OCI registry.
 
-    REFERENCE is written as for Docker, such as nginx or ghcr.io/owner/app:1. For a file, use lxc image import.
+    REFERENCE is written as for Docker, such as nginx or ghcr.io/owner/app:1. For a file, use "lxd-node image import".
     """
     body = {
         "source": image_source(reference),

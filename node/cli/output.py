@@ -17,7 +17,7 @@ import click
 import yaml
 
 TIME_FORMAT = "%Y-%m-%d %H:%M:%S UTC"
-"""The format of every time in a table, in CSV and in a sentence. The daemon's messages have it too."""
+"""The format of every time in a table, in CSV and in a sentence. The daemon's messages use the same format."""
 _TIME_COLUMN = re.compile(r".*_at|time|since|until")
 _GAP = "  "
 _MIN_WRAP_WIDTH = 24
@@ -72,7 +72,10 @@ def _with_stacks_together(rows: Sequence[dict[str, Any]]) -> list[dict[str, Any]
 
 
 def endpoint_cells(row: dict[str, Any]) -> dict[str, Any]:
-    """Return the cells `address` and `survives_failover` for an object of the API that may have `endpoints`."""
+    """Return the table cells that say where clients reach an instance, and whether that survives a failover.
+
+    The keys are `address` and `survives_failover`. `row` is an object of the API that may have `endpoints`.
+    """
     endpoints = row.get("endpoints") or []
     # A port of the instance survives if any way to it does. A port on 127.0.0.1 concerns no outside client.
     outside = [endpoint for endpoint in endpoints if endpoint["type"] != "local"]

@@ -38,10 +38,10 @@ def _url(project: str, instance: str, **query: str) -> str:
 
 
 def begin(client: Client, project: str, instance: str, options: Mapping[str, object]) -> str:
-    """Start protecting an instance and the instances that fail over with it.
+    """Ask the server to set up failover and backups for an instance and the instances that fail over with it.
 
     Returns:
-        The URL of the operation that makes the first copies.
+        The URL of the operation that makes the first replica and the first backup.
     """
     return client.start("PUT", _url(project, instance), options)
 

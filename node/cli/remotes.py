@@ -103,14 +103,17 @@ def find(configuration: Configuration, name: str) -> Remote:
 
 
 def name_remote(context: click.Context, name: str) -> None:
-    """Record that the command line names a remote, or raise UsageError if it has named another."""
+    """Remember the remote server that the command line names. Raise UsageError if it also names a different one."""
     earlier = context.meta.setdefault(_NAMED, name)
     if earlier != name:
         raise click.UsageError(f'A command can use only one remote, but this command names "{earlier}" and "{name}"')
 
 
 def chosen_name(context: click.Context, *, follows_default: bool = True) -> str:
-    """Return the name of a command's remote: the one on its command line, `local` with --dir, or else the default."""
+    """Return the name of the remote that a command talks to.
+
+    That is the remote on the command line, else `local` if --dir is given, else the user's default remote.
+    """
     named: str | None = context.meta.get(_NAMED)
     if given_directory(context) is not None:
         if named not in (None, LOCAL):

@@ -31,8 +31,8 @@ def status(directory: str | None, style: str) -> int:
     The command needs no quorum, and does not wait for a member that does not respond.
 
     The exit code is 4 if a service is down, 3 if something is at risk or was not checked, 0 if all is well, and 1 if
-    the daemon does not respond. A problem that was acknowledged with "lxc warning ack" is listed, but does not affect
-    the exit code.
+    the daemon does not respond. A problem that was acknowledged with "lxd-node warning ack" is listed, but does not
+    affect the exit code.
     """
     client = Client(state_directory(directory), _RESPONSE_TIMEOUT)
     try:

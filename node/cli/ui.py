@@ -69,7 +69,10 @@ def _lacks_accounts(client: Client) -> bool:
 
 
 def invite(client: Client, site: str, body: dict[str, Any]) -> None:
-    """Request an invitation, and print its link for the server at `site`. The explanation goes to standard error."""
+    """Create an invitation to an account, and print its link. `site` is the server's `https://HOST:PORT`.
+
+    Only the link goes to standard output. The explanation goes to standard error.
+    """
     invitation = client.request("POST", "/1.0/auth/invitations", body)
     for warning in invitation["warnings"]:
         echo(f"Warning: {escape_unprintable(warning)}", err=True)
@@ -81,7 +84,11 @@ def invite(client: Client, site: str, body: dict[str, Any]) -> None:
 
 
 def site_of(client: Client, address: str | None) -> str:
-    """Return `https://HOST:PORT` for a browser, given the value of `address_option`. Raises ApiError."""
+    """Return the `https://HOST:PORT` at which a browser reaches the server. `address` is the value of --address.
+
+    Raises:
+        ApiError: The server does not listen on the network.
+    """
     if client.remote and not client.remote.socket:
         own = urlsplit(client.remote.address).netloc
     else:

@@ -1,8 +1,9 @@
-"""Create the volumes that are copies of local files, and apply local edits to the writable copies.
+"""Create the volumes that are copies of local files, and apply later local edits to those copies.
 
-A writable copy has a record, which lists the local files as they were last copied. The record is a file in the volume,
-beside the part that services mount. A restore or a failover therefore leaves the record as old as the data, which would
-not be true of a configuration key of the volume.
+A bind mount of a Compose file is normally replaced by a volume with a copy of the local files, so that the stack can
+move to another member. If services may write to the copy, the copy has a record: a list of the local files as they
+were last copied. The record is a file in the volume, outside of the part that services mount. After a restore or a
+failover, the record is therefore as old as the data, which would not be true of a configuration key of the volume.
 
 The record is written last. After an interruption, the next comparison finds that some edits have arrived already, and
 applies the remaining edits.
@@ -49,7 +50,7 @@ def _counting(title: str, total: int) -> Iterator[Callable[[int], None]]:
 
 
 def create(project: Project, url: str, volume: Volume, content: Content) -> None:
-    """Create a volume with its content, which can have any size."""
+    """Create a volume and fill it with a copy of local files. The files are streamed, so they can have any size."""
     title = f"Copying {content.path}" if content.path else f"Creating {volume.name}"
     with _counting(title, local_files.size(content)) as count:
         project.client.request("POST", url, local_files.pack(content, volume.name, volume.config, count))
@@ -134,14 +135,14 @@ def _verified(path: str, entry: FileState, count: Callable[[int], None]) -> Iter
 
 
 class Copies:
-    """Compares the writable copies of a stack with the local files, once for each command.
+    """Finds the local edits that the volumes of a stack's writable bind mounts have not received yet.
 
     Args:
         directory: The real path of the project's directory.
-        choices: What the user has decided for the local edits at and below some real paths.
+        choices: The paths from --keep-copy and --overwrite-copy, each with the user's choice for the files below it.
 
     Attributes:
-        notes: What the user should know about edits that are not applied.
+        notes: Messages for the user about edits that are not applied.
     """
 
     def __init__(self, project: Project, directory: str, choices: Mapping[str, Choice]) -> None:
@@ -170,9 +171,9 @@ class Copies:
         return replace(stack, volumes=stack.volumes | volumes)
 
     def save_records(self, stack: Stack) -> None:
-        """Update the record of copied files in the volumes that need no edit, but whose record is out of date.
+        """Update each volume's list of copied files, if that list is out of date although no file needs an edit.
 
-        The next `up` then need not read the same files again.
+        The next `up` then need not read the same local files again.
         """
         for volume in stack.volumes.values():
             if volume.comparison and not volume.comparison.edits:

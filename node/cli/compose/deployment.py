@@ -151,7 +151,10 @@ class Survey:
             )
 
     def approve(self, stack: Stack, site: ProjectObjects, steps: Sequence[Step], yes: bool) -> None:
-        """Ask on a terminal if a plan deletes anything or uses more of the host. Then note the user's choices."""
+        """Ask for confirmation on a terminal if the plan deletes anything, or uses new paths of the host.
+
+        Once the user has agreed, the volumes' lists of copied files are brought up to date.
+        """
         client = self._project.client
         comparisons = (volume.comparison for volume in stack.volumes.values() if volume.comparison)
         deletes_files = any(edit.wanted is None for comparison in comparisons for edit in comparison.edits)

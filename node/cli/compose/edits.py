@@ -23,12 +23,12 @@ With `overwrite`, the path in the copy becomes equal to the local path, whoever 
 
 
 class FileState(NamedTuple):
-    """The state of a file.
+    """What is known about one file, either locally or in a volume, for finding out whether it has changed.
 
     Attributes:
         kind: `file`, `directory`, `symlink`, or in a volume also `special`.
         content: The SHA-256 of a regular file, or the target of a symlink.
-        stamp: Changes whenever the file does.
+        stamp: A value that changes whenever the file does.
         origin: Identifies the checkout that has a local file.
         names: The entries of a directory in the volume, if they were requested.
     """
@@ -45,7 +45,7 @@ class FileState(NamedTuple):
 
 
 CREATED_DIRECTORY = FileState("directory")
-"""The state of the top directory of a copy whose local path did not exist."""
+"""The state given to the empty directory that is created when the source of a bind mount does not exist."""
 Observe = Callable[[str, int, bool], FileState | None]
 """A function that returns the state of a file in the volume.
 
@@ -62,7 +62,7 @@ class Edit(NamedTuple):
 
     @property
     def keeps_content(self) -> bool:
-        """Whether only the owner or the mode changes."""
+        """Whether the edit changes only the file's owner or mode, and not its content."""
         return self.present is not None and _is_same(self.present, self.wanted)
 
 
@@ -89,7 +89,10 @@ def encode(record: Mapping[str, FileState]) -> bytes:
 
 
 def decode(data: bytes) -> dict[str, FileState]:
-    """Parse a record of copied files. A damaged record counts as empty, so that every difference is a conflict."""
+    """Parse a volume's list of the files that were copied into it.
+
+    A damaged list counts as empty, so that every difference between the local files and the volume is a conflict.
+    """
     try:
         return {path: FileState(*fields) for path, fields in json.loads(data).items()}
     except (ValueError, TypeError, AttributeError):

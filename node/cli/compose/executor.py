@@ -1,4 +1,4 @@
-"""Carry out the steps of a plan."""
+"""Carry out the steps that `plan` has listed for `compose up` or `down`, by sending requests to the API."""
 
 import time
 from collections.abc import Callable, Iterable
@@ -66,7 +66,7 @@ def pull(project: Project, site: ProjectObjects, reference: str, instances: Iter
 
 
 def carry_out(steps: Iterable[Step], action: Callable[[Step], None]) -> None:
-    """Apply `action` to each step, and name the step in its error."""
+    """Call `action` for each step of a plan. If a step fails, raise an ApiError that names the step."""
     for step in steps:
         try:
             action(step)

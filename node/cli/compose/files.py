@@ -20,9 +20,9 @@ _NAME_LINE = re.compile(r"""^name:[ \t]*["']?((?:\$\{.*\}|[^\s"'])*).*$""", re.M
 
 @dataclass(frozen=True)
 class Files:
-    """The absolute paths of a stack's Compose files in the order of their merge, and the options for reading them.
+    """The absolute paths of a stack's Compose files, in the order in which they are merged, and their options.
 
-    `found_in` is the directory whose files have chosen the paths, or None if the user has named them.
+    `found_in` is the directory in which the files were discovered, or None if the user has named the files.
     """
 
     paths: tuple[Path, ...]
@@ -43,7 +43,7 @@ class Files:
 
     @property
     def directory(self) -> Path:
-        """The directory from which relative paths start."""
+        """The directory from which the relative paths in the Compose files start."""
         return self.paths[0].parent.resolve()
 
     def stack_name(self) -> str:
@@ -55,9 +55,10 @@ class Files:
         return re.sub("[^a-z0-9_-]", "", (name or self.directory.name).lower()).lstrip("_-")
 
     def inputs(self, stack: str) -> Iterator[Path]:
-        """Yield each existing file that `load` may read, before this method opens it. Symlinks are not resolved.
+        """Yield each existing file that Compose may read for the stack, so that the caller can refuse the file.
 
         These are the Compose files, `.env` or its replacements, and what `env_file`, `extends` and `include` name.
+        Each file is yielded before it is opened. Symlinks are not resolved.
         """
         return (source.path for source in sources.find(self._reader(stack), self.paths))
 

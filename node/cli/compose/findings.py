@@ -1,4 +1,4 @@
-"""Collect the problems and notes of a translation, so that the user sees all of them at once."""
+"""Collect the problems and notes about a Compose file, so that the user sees all of them at once."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -17,7 +17,7 @@ class Findings:
 
     @contextmanager
     def at(self, *place: str) -> Iterator[None]:
-        """Record an error of the block as a problem of a place in the file, and continue."""
+        """Catch an error in the block, and record it as a problem at `place`, such as a service and its setting."""
         try:
             yield
         except (ValueError, InvalidSetting, OSError) as error:

@@ -22,9 +22,9 @@ from lxdnode.node.cli.compose import edits
 from lxdnode.node.cli.compose.edits import FileState
 
 FILE = "file"
-"""The name of a single file in the volume of a read-only copy."""
+"""The name under which a single local file is stored in the volume that holds its read-only copy."""
 FILES = "files"
-"""The name of the file or directory in the volume of a writable copy. Services mount only this part."""
+"""The name under which a writable bind mount's files are stored in its volume. Services mount only this part."""
 RECORD = "copied.json"
 """The name of the file, in the volume of a writable copy, that lists the local files as they were last copied."""
 _CHUNK = 2**20
@@ -53,12 +53,12 @@ class Content:
     mounted: tuple[str, ...] = ("",)
 
     def covers(self, name: str) -> bool:
-        """Return whether a relative path is within a mounted part, or is a directory above one."""
+        """Return whether a relative path is copied: services mount the path, its parent, or something below it."""
         return any(edits.is_within(name, part) or edits.is_within(part, name) for part in self.mounted)
 
 
 class LocalFiles:
-    """The client's file system. Methods may raise OSError."""
+    """Access to the files of the computer that runs the command. The methods may raise OSError."""
 
     def kind(self, path: str) -> str:
         """Return `file`, `directory`, `missing` or `other`, following symlinks."""
@@ -73,7 +73,7 @@ class LocalFiles:
         return os.path.realpath(path)
 
     def version(self, content: Content) -> str:
-        """Return a text that changes with the content. It becomes part of a volume's name."""
+        """Return a value that changes whenever the local files do, for the name of the volume with their copy."""
         return _version(content)
 
     def identity(self, directory: str) -> str:
@@ -137,7 +137,10 @@ def _entry(content: Content, status: os.stat_result, summary: str = "") -> FileS
 
 
 def scan(content: Content, record: Mapping[str, FileState]) -> dict[str, FileState]:
-    """Return the states of a writable copy's local files by relative path. Files known from `record` are not read."""
+    """Return the state of each local file of a writable bind mount, by relative path.
+
+    A file is not read again if `record`, the result of the last copy, shows that the file is unchanged.
+    """
     found = {}
     for name, path, status in _walk(content):
         known = record.get(name)

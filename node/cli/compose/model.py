@@ -37,16 +37,20 @@ DEVICES = "user.compose.devices"
 An instance's other keys and devices were added by the user, and are kept.
 """
 PENDING = "user.compose.pending"
-"""The key that marks a job which has not completed since it was changed. Its exit status may be out of date.
+"""The configuration key that marks a service which has not yet run with its latest changes.
 
-The key also marks any other service that has not been restarted since files that it mounts were edited.
+On a job, the key means that the job has not completed since it was changed, so its exit status may be out of date.
+Any other service has the key if it has not been restarted since files that it mounts were edited.
 """
 GRACE = "user.compose.stop_grace_period"
 """The key with the seconds that a service gets to stop before it is killed."""
 ADDRESS = "user.compose.address"
 """The key with the fixed address of an instance's ports. Unlike the network forward, the key is backed up."""
 RESUME = "user.compose.resume"
-"""The key on the volumes that `down` keeps, with the protection and address for the next `up` (a JSON `Resumption`)."""
+"""The volume key in which `down` saves the stack's protection and fixed address, for the next `up`.
+
+The value is a `Resumption` as JSON. It is stored on volumes, because only volumes outlast `down`.
+"""
 MOUNTS = "user.compose.mounts"
 """The key on the volumes that `down` keeps, with a JSON list of the (service, path) at which they were mounted."""
 COPY = "user.compose.copy"
@@ -64,7 +68,10 @@ BOUND = "user.compose.bound"
 The key is set on an empty volume, because only volumes outlast `down`.
 """
 OUTSIDE = "user.compose.outside"
-"""The key with a JSON list of what a service uses outside of the project's directory. `up` asks only once for each."""
+"""The instance key that lists, as JSON, the paths outside of the project's directory that a service uses.
+
+`up` asks the user for confirmation only about paths that are not in this list yet.
+"""
 
 _REFERENCE = "oci.reference"
 INACTIVE = "x-inactive-services"
@@ -80,7 +87,7 @@ class Refused(ApiError):
 
 
 class Resumption(NamedTuple):
-    """The protection and the fixed address that a stack had before `down`. `address` is "" if it had none."""
+    """Whether a stack was protected before `compose down`, and its fixed address or "". The next `up` restores both."""
 
     is_protected: bool = False
     address: str = ""
@@ -101,7 +108,10 @@ class Owner:
 
     @property
     def domain(self) -> str:
-        """The domain of the services on a network of another project, which permits no other aliases."""
+        """The DNS domain for the stack's services, if they are on a network that belongs to another project.
+
+        On such a network, a service may have DNS aliases only within this domain.
+        """
         return f"{self.stack}.{self.project}.internal"
 
     def keys(self, name: str) -> dict[str, str]:
@@ -226,7 +236,7 @@ class Volume:
 
 
 class Dependency(NamedTuple):
-    """An entry of `depends_on`. With `restart`, the service is restarted after the one that it depends on."""
+    """An entry of a service's `depends_on`. With `restart`, the service is restarted when its dependency is."""
 
     condition: str = "service_started"
     restart: bool = False

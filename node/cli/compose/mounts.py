@@ -45,9 +45,10 @@ def _is_in_any(path: str, parents: Iterable[str]) -> bool:
 
 
 class Mounts:
-    """Translates the mounts of each service, and collects the `volumes` that they need, by name.
+    """Translates the mounts of each service into devices, and collects the `volumes` that they need, by name.
 
-    `bound` and `unbound` are as in `Stack`.
+    `bound` has the local paths that are mounted directly because of --bind, and `unbound` has the paths for which
+    --no-bind undoes that. `Stack` describes their values.
     """
 
     def __init__(
@@ -159,9 +160,9 @@ class Mounts:
                 )
 
     def outside_key(self, name: str) -> dict[str, str]:
-        """Return the key OUTSIDE, which lists what a service uses outside of the project's directory.
+        """Return the instance configuration that lists the paths which a service uses outside of the project.
 
-        Call `of_service` first.
+        Call `of_service` first, because that method finds the paths.
         """
         uses = self._outside[name].union(f"reads {path}" for path in self._options.inputs)
         return {OUTSIDE: json.dumps(sorted(uses))} if uses else {}

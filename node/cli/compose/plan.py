@@ -61,7 +61,7 @@ class Step:
 
 
 def owned_instances(owner: Owner, site: ProjectObjects) -> dict[str, Json]:
-    """Return a stack's instances by name, each before those that it depends on."""
+    """Return a stack's instances by name, ordered so that an instance comes before its dependencies."""
     found = sorted(
         filter(owner.owns, site.instances.values()),
         key=lambda instance: (-int(instance["config"].get("boot.stop.priority") or 0), instance["name"]),
@@ -70,7 +70,10 @@ def owned_instances(owner: Owner, site: ProjectObjects) -> dict[str, Json]:
 
 
 def other_instances(owner: Owner, site: ProjectObjects) -> dict[str, Json]:
-    """Return, by name, the instances that are in a stack but were not created under that name from its Compose file."""
+    """Return, by name, the instances that are in a stack although `compose up` has not created them.
+
+    An instance that `compose up` has created also counts if it has been renamed since.
+    """
     in_stack = (found for found in site.instances.values() if found["config"].get(STACK) == owner.stack)
     return {found["name"]: found for found in in_stack if not owner.owns(found) and not found.get("ephemeral")}
 
@@ -110,7 +113,10 @@ def data_volumes(owner: Owner, site: ProjectObjects) -> list[Json]:
 
 
 def resumption(owner: Owner, site: ProjectObjects) -> Resumption:
-    """Return the protection and address that `down` has noted on a stack's volumes. A successful `up` clears them."""
+    """Return the protection and the fixed address that a stack had before `compose down`.
+
+    `down` saves both on the stack's volumes, and the next successful `up` clears them.
+    """
     for volume in data_volumes(owner, site):
         with suppress(KeyError, TypeError, ValueError):
             is_protected, address = json.loads(volume["config"][RESUME])
@@ -186,12 +192,12 @@ def patch(service: Service, instance: Json) -> Json:
 
 
 def needs_restart(changes: list[str]) -> bool:
-    """Return whether any of these `differences` takes effect only at a start."""
+    """Return whether an instance must restart to apply these changed keys and devices, as listed by `differences`."""
     return not all(name.startswith(_LIVE_KEYS) for name in changes)
 
 
 def network_changes(wanted: dict[str, str], network: Json) -> dict[str, str]:
-    """Return the keys to set on a network. A subnet that was chosen for `auto` stays."""
+    """Return the keys to set on an existing network. If a subnet is `auto`, the subnet already chosen is kept."""
     have = network["config"]
     return {
         key: value
@@ -312,7 +318,7 @@ def _abandoned_copies(stack: Stack, site: ProjectObjects) -> list[str]:
 
 
 def inactive_user(stack: Stack, site: ProjectObjects, volume: str) -> str:
-    """Return a service of an inactive profile that has last mounted a volume, or ""."""
+    """Return the service that last mounted `volume`, if that service's Compose profile is inactive, or else ""."""
     services = (service for service, _path in last_mounts(stack.owner, site, site.volumes[volume]))
     return next((service for service in services if stack.owner.instance_name(service) in stack.inactive), "")
 
@@ -495,7 +501,7 @@ def _has_ports(forward: Json, ports: list[Json]) -> bool:
 
 
 def bound_ports(forward: Json) -> list[Json]:
-    """Return a forward's ports without their target addresses, which the daemon fills in."""
+    """Return the ports of a network forward without their target addresses, which the daemon fills in by itself."""
     return [{key: value for key, value in port.items() if key != "target_address"} for port in forward["ports"]]
 
 

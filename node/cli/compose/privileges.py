@@ -26,7 +26,10 @@ def _names(given: Iterable[str]) -> set[str]:
 
 
 def check_added(added: Iterable[str]) -> dict[str, str]:
-    """Refuse a `cap_add` that asks for power over the host. A container has all other capabilities without a key."""
+    """Raise ValueError if `cap_add` names a capability that acts on the host.
+
+    The other capabilities need no configuration, because a container has them by default.
+    """
     names = _names(added)
     if _ALL in names:
         raise ValueError(

@@ -61,7 +61,7 @@ class Program:
 
 @dataclass(frozen=True)
 class Reader:
-    """Reads files as those of one stack. Its methods raise ApiError."""
+    """Runs `docker-compose config` to read the Compose files of one stack. The methods raise ApiError."""
 
     program: Program
     stack: str

@@ -44,7 +44,7 @@ def _is_pulled(image: Json) -> bool:
 
 
 class Project:
-    """The project of a stack. A `path` is a sequence of the components after /1.0, which need no escaping."""
+    """API client for the project of a stack. A `path` argument is the parts of a URL after /1.0, not yet escaped."""
 
     def __init__(self, client: Client, owner: Owner) -> None:
         self.client = client
@@ -56,7 +56,7 @@ class Project:
         return f"/1.0/{'/'.join(quote(part, safe='') for part in path)}?{urlencode(parameters)}"
 
     def get(self, *path: str, **query: str) -> Any:
-        """Return an object or a list."""
+        """Send a GET request for the URL with these parts, and return the object or list from the response."""
         return self.client.request("GET", self.url(*path, **query))
 
     def run(self, title: str, url: str, body: object) -> Any:
@@ -73,7 +73,7 @@ class Project:
         self.client.request("PATCH", self.url("instances", instance), {"config": keys})
 
     def set_volume_keys(self, site: ProjectObjects, volume: Json, keys: Mapping[str, str]) -> None:
-        """Set keys of a custom volume of `site`. An empty value unsets a key."""
+        """Set configuration keys of an existing custom volume. An empty value unsets a key."""
         member = site.member and volume["location"]
         url = self.url("storage-pools", volume["pool"], "volumes", "custom", volume["name"], target=member)
         self.client.request("PATCH", url, {"config": keys})
@@ -120,7 +120,7 @@ class Project:
     def delete_one_off(self, name: str) -> None:
         """Kill and delete a temporary container of `compose run`, if it still exists.
 
-        If the container has run, the daemon deletes it.
+        A container that has been started is deleted by the daemon as soon as it stops.
         """
         url = self.url("instances", name)
         with suppress(ApiError):  # It is stopped or gone. Otherwise, the deletion reports the problem.

@@ -27,7 +27,10 @@ _TMPFS_SWITCHES = {"rw": "ro", "exec": "noexec", "suid": "nosuid"}
 
 
 def only(given: Mapping[str, Any], *known: str) -> None:
-    """Raise ValueError if a mapping has keys that are not `known`. Extensions and empty settings are ignored."""
+    """Raise ValueError if a section of a Compose file has settings other than the `known` ones.
+
+    Extensions (`x-...`) and empty settings are ignored.
+    """
     unknown = [key for key, value in given.items() if key not in known and not key.startswith("x-") and value]
     if unknown:
         remedy = alternative(unknown, f"Use only: {', '.join(known)}")
@@ -107,14 +110,14 @@ def tmpfs(entry: str) -> Tmpfs:
 
 
 def tmpfs_mount(path: str, options: Json, read_only: bool) -> Tmpfs:
-    """Return an entry of `volumes` with the type `tmpfs`, given its own `options`."""
+    """Translate an entry of a service's `volumes` that has the type `tmpfs`. `options` are its tmpfs options."""
     only(options, "size", "mode")
     mode = f"{options['mode']:o}" if options.get("mode") else ""
     return Tmpfs(path, size(options.get("size", 0)), mode, read_only, flags=("noexec", "nosuid"))
 
 
 def command(service: Json) -> Keys:
-    """Return the keys for `entrypoint` and `command`."""
+    """Return the instance configuration for a service's `entrypoint` and `command`."""
     entrypoint, arguments = (
         shlex.join(shlex.split(value) if isinstance(value, str) else value or ())
         for value in (service.get("entrypoint"), service.get("command"))
@@ -148,7 +151,7 @@ def restart_policy(service: Json) -> str:
 
 
 def restart(policy: str, *, is_job: bool) -> Keys:
-    """Return the keys for a restart policy, or for none if it is ""."""
+    """Return the instance configuration for a Compose restart policy, such as `always`. "" means no policy."""
     name = policy.partition(":")[0]
     if name and name not in _RESTARTS:
         raise ValueError(f'unknown policy "{policy}". Use one of: {", ".join(_RESTARTS)}')

@@ -31,7 +31,11 @@ _TAGS = {None, "!override", "!reset", *(_STANDARD + name for name in "bool float
 
 @dataclass(frozen=True)
 class Source:
-    """A file that Compose reads. `variables` are for the Compose files, and an `env_file` is for a service."""
+    """A file that Compose reads, with its kind.
+
+    A file of the kind `variables`, such as `.env`, has variables for the Compose files themselves. An `env_file` has
+    the environment of a service.
+    """
 
     path: Path
     kind: Literal["compose", "variables", "env_file"]
@@ -39,7 +43,7 @@ class Source:
 
 @dataclass(frozen=True)
 class Assignment:
-    """An entry of a file of variables. `name` is empty if the line is not of the form NAME or NAME=VALUE."""
+    """An entry of a file such as `.env`. `name` is empty if the line is not of the form NAME or NAME=VALUE."""
 
     line: int
     name: str
@@ -78,7 +82,7 @@ class _Composer(yaml.SafeLoader):
 
 
 def parse(path: Path) -> list[yaml.Node]:
-    """Return the YAML documents of a file as nodes, which have their line and their spelling."""
+    """Parse a file into YAML nodes, one for each document. Unlike values, nodes keep their line and original text."""
     try:
         return list(yaml.compose_all(read(path), _Composer))
     except yaml.YAMLError as error:
@@ -95,7 +99,7 @@ def entries(node: yaml.Node | None) -> list[yaml.Node]:
 
 
 def fields(node: yaml.Node | None, _within: Sequence[yaml.Node] = ()) -> dict[str, yaml.Node]:
-    """Return the entries of a mapping, including those that `<<` merges into it. Any other node has none."""
+    """Return the entries of a YAML mapping, including those merged in with `<<`, or nothing for any other node."""
     if not isinstance(node, yaml.MappingNode) or node in _within:
         return {}
     own = {str(key.value): value for key, value in node.value if key.tag != f"{_STANDARD}merge"}

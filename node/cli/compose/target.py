@@ -21,7 +21,7 @@ Command = Callable[..., None]
 
 @dataclass(frozen=True)
 class Target:
-    """The stack that a command is about. Its files are looked for only if they are needed."""
+    """The stack that a `compose` command acts on. The Compose files are searched for only when they are needed."""
 
     project: Project
     files: Callable[[], Files]
@@ -58,7 +58,7 @@ def _file_options(command: Command, without: Collection[str] = ()) -> Command:
 
 
 def group_options(group: Command) -> Command:
-    """Give the group `compose` the options that `with_target` reads from it."""
+    """Add the options that name a stack, such as --file, to `compose` itself, so they can precede a subcommand."""
     return _file_options(wraps(group)(lambda **_options: group()))
 
 

@@ -43,7 +43,11 @@ _MIN_RESTRICTED_INTERVAL = 5
 
 
 def translate(document: Json, options: Options, site: ProjectObjects, files: LocalFiles) -> Stack:
-    """Return what the stack should consist of, or raise `Refused`."""
+    """Translate a Compose document into the instances, volumes and networks that the stack should have.
+
+    Raises:
+        Refused: The document has settings that are invalid or not supported.
+    """
     return _Translation(document, options, site, files).stack()
 
 

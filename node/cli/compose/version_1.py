@@ -33,7 +33,7 @@ _SAME_WORDS = re.compile(r"""(?:'[^']*'|"(?:[^"\\]|\\["\\])*"|\\.|[^'"\\;&|<>()`
 
 
 def refuse(problems: Iterable[str]) -> None:
-    """Raise ApiError if there are any problems."""
+    """Raise an ApiError that lists what docker-compose 1 would misread, unless `problems` is empty."""
     if lines := [f"  {problem}" for problem in dict.fromkeys(problems)]:
         title = "docker-compose 1 would read these files differently from Docker:"
         raise ApiError("\n".join([title, *lines, HOW_TO_GET_VERSION_2]))
@@ -58,7 +58,10 @@ def file_problems(files: Iterable[Source]) -> Iterator[str]:
 
 
 def command_problems(services: Mapping[str, Json]) -> Iterator[str]:
-    """Yield the problems in the commands of services, whose variables have been filled in."""
+    """Yield a message for each service's command that docker-compose 1 would split differently from Compose 2.
+
+    The variables in `services` must have been filled in already.
+    """
     for name, service in services.items():
         for key in ("entrypoint", "command"):
             if isinstance(service.get(key), str) and not _SAME_WORDS.fullmatch(service[key]):
