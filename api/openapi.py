@@ -33,7 +33,8 @@ def describe(routes: Sequence[Route], version: str) -> dict[str, Any]:
         response = next(named) if route.response is not None else None
         operation = _operation(route, body, response, is_collection=route.path in collections)
         path_item = paths.setdefault(_VARIABLE.sub(r"{\1}", route.path), {})
-        for method in METHODS if route.method == ANY else (route.method,):
+        methods = METHODS if route.method == ANY else (route.method,)
+        for method in methods:
             path_item[method.lower()] = {"operationId": _operation_id(method, route.path), **operation}
     return {
         "openapi": "3.1.0",

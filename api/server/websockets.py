@@ -54,7 +54,8 @@ class MessageSplitter:
         """Yield the received websocket events, splitting long messages unless that is disabled."""
         events = list(islice(self._connection.events(), _EVENTS_PER_STEP))
         self.has_more = len(events) == _EVENTS_PER_STEP
-        for event in events if self._scope.get(_WHOLE) else _join_bulk_data(events):
+        received = events if self._scope.get(_WHOLE) else _join_bulk_data(events)
+        for event in received:
             if isinstance(event, Message) and (charge := self._scope.get(_CHARGE)):
                 _count(charge, len(event.data))
             part = self._cut(event) if isinstance(event, Message) and not self._scope.get(_WHOLE) else event

@@ -287,7 +287,8 @@ def insert(entries: IdMap, extra: Iterable[IdMapEntry]) -> IdMap:
                 raise ValueError(
                     "Host id is in the range of subids: raw.idmap cannot map a host ID reserved for containers"
                 )
-        cut = [part for old in entries for part in (_subtract(old, new) if _same_kind(old, new) else [old])]
+        remainders = [_subtract(old, new) if _same_kind(old, new) else [old] for old in entries]
+        cut = [part for remainder in remainders for part in remainder]
         entries = tuple(sorted([*cut, new], key=lambda entry: (entry.Nsid, not entry.Isuid)))
     return entries
 

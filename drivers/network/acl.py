@@ -186,13 +186,11 @@ def nic_chains(network: str, nics: Sequence[NicRules]) -> dict[str, list[str]]:
     connections in the `bridge` family. Each direction has its own chains, so a packet between NICs must pass both.
     """
     result: dict[str, list[str]] = {}
+    if not nics:
+        return result
     for direction, interface, side, local_hook, always in (
-        (
-            ("egress", "iifname", "saddr", "input", ALWAYS_FROM_BRIDGE),
-            ("ingress", "oifname", "daddr", "output", _ALWAYS_TO_BRIDGE),
-        )
-        if nics
-        else ()
+        ("egress", "iifname", "saddr", "input", ALWAYS_FROM_BRIDGE),
+        ("ingress", "oifname", "daddr", "output", _ALWAYS_TO_BRIDGE),
     ):
         jumps = []
         for number, nic in enumerate(nics):

@@ -86,7 +86,8 @@ def check(forward: Forward, config: Mapping[str, str]) -> None:
     targets = [
         parse_address(port.target_address, "target address") for port in forward.ports if not port.target_instance
     ]
-    for target in [default, *targets] if default else targets:
+    all_targets = [default, *targets] if default else targets
+    for target in all_targets:
         if target not in subnet:
             raise ValueError(f"The target address {target} is not within the network's subnet {subnet}")
         if kind := _reserved_as(target, subnet):

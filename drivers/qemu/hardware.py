@@ -126,7 +126,8 @@ async def limit_disk(machine: Machine, name: str, rates: Rates, bus: str) -> Non
     """Set a disk's I/O limits."""
     id = device_id(name) + ("/virtio-backend" if bus == "virtio-blk" else "")
     limits = {"bps_rd": rates.read, "bps_wr": rates.write, "iops_rd": rates.reads, "iops_wr": rates.writes}
-    for drive in (id, f"{id}-cd") if name in machine.layout.usb else (id,):
+    drives = (id, f"{id}-cd") if name in machine.layout.usb else (id,)
+    for drive in drives:
         await machine.monitor.execute("block_set_io_throttle", {"id": drive, "group": id, "bps": 0, "iops": 0} | limits)
 
 

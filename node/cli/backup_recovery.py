@@ -162,7 +162,8 @@ def _show_plan(client: Client, plan: Any, new_pools: dict[str, tuple[str, str]])
     state = "has been restored" if plan["is_begun"] else "will be restored"
     echo(f"The configuration of {format_time(plan['created_at'])} {state}")
     present = {pool["name"]: pool["driver"] for pool in client.request("GET", "/1.0/storage-pools?recursion=1")}
-    for pool in [] if plan["is_begun"] else plan["pools"]:
+    pools_to_create = [] if plan["is_begun"] else plan["pools"]
+    for pool in pools_to_create:
         name = pool["name"]
         if name in present:
             fate = f"uses the existing {present[name]} pool"

@@ -97,8 +97,8 @@ def _add_remotes(command: click.Command, follows_default: bool) -> None:
         expose_value=False,
         callback=_take_option,
     )
-    command.params.insert([one.name for one in command.params].index("directory"), option)
-    if not isinstance(command, click.Group) and not any(isinstance(one, click.Argument) for one in command.params):
+    command.params.insert([parameter.name for parameter in command.params].index("directory"), option)
+    if not isinstance(command, click.Group) and not any(isinstance(item, click.Argument) for item in command.params):
         command.params.append(click.Argument(["prefix"], required=False, expose_value=False, metavar="[REMOTE:]"))
     argument = _prefixed_argument(command)
     if argument:
@@ -138,8 +138,8 @@ def _accept_bare_prefix(group: click.Group) -> None:
 
 
 def _prefixed_argument(command: click.Command) -> click.Argument | None:
-    arguments = (one for one in command.params if isinstance(one, click.Argument))
-    return next((one for one in arguments if one.name in (*_PREFIXED, "prefix")), None)
+    arguments = (parameter for parameter in command.params if isinstance(parameter, click.Argument))
+    return next((argument for argument in arguments if argument.name in (*_PREFIXED, "prefix")), None)
 
 
 def _metavar(argument: click.Argument) -> str:
@@ -159,7 +159,8 @@ def _take_prefix(context: click.Context, argument: click.Parameter, value: str |
     """Record the remote that an argument names, and return the argument without it."""
     if not value:
         return value
-    parts = [remotes.split_prefix(text) for text in ([value] if isinstance(value, str) else value)]
+    texts = [value] if isinstance(value, str) else value
+    parts = [remotes.split_prefix(text) for text in texts]
     if len({remote is None for remote, _name in parts}) > 1 and parts[0][1]:
         # lxc would look for the names without a prefix on the default remote.
         raise click.UsageError("A command can use only one remote. Put REMOTE: before every name, or use --remote")
@@ -167,7 +168,8 @@ def _take_prefix(context: click.Context, argument: click.Parameter, value: str |
         if remote is not None:
             remotes.name_remote(context, remote)
     # Only the first can be a bare prefix. Elsewhere, an empty name is an unset variable and must not mean "all".
-    names = tuple(name for _remote, name in (parts[1:] if parts[0][0] and not parts[0][1] else parts))
+    named_parts = parts[1:] if parts[0][0] and not parts[0][1] else parts
+    names = tuple(name for _remote, name in named_parts)
     if names and argument.name == "prefix":
         raise click.UsageError(f"Got unexpected extra argument ({value}). A remote is written with a colon: REMOTE:")
     if not names and argument.required:

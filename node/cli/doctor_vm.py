@@ -211,7 +211,8 @@ class Trial:
                 with suppress(ApiError):
                     self._client.wait(self._operation)
             self._delete()
-            for url in set() if self._image else set(self._client.request("GET", "/1.0/images")):
+            image_urls = set() if self._image else set(self._client.request("GET", "/1.0/images"))
+            for url in image_urls:
                 image = {} if url in self._known_images else self._client.request("GET", url)
                 if image.get("cached") and (image.get("update_source") or {}).get("alias") == ALIAS:
                     self._client.request("DELETE", url)

@@ -106,7 +106,8 @@ def collect(fetch_page: Callable[[dict[str, str]], Any], wanted: dict[str, Any])
         page = min(_PAGE, left or _PAGE)
         response = fetch_page({**values, "limit": str(page)})
         rows, gaps = response["entries"], response["gaps"]
-        for row in rows if left is None else rows[:left]:
+        wanted_rows = rows if left is None else rows[:left]
+        for row in wanted_rows:
             while gaps and gaps[0][1] <= row["index"]:
                 yield _gap(*gaps.pop(0))
             yield _with_member_names(row, response["members"])

@@ -72,13 +72,13 @@ def base_devices(inherited: Devices, pool: str | None, network: str | None) -> t
     Raises:
         ValueError: Neither `pool` nor the profiles name a pool.
     """
-    roots = (name for name, one in inherited.items() if one["type"] == "disk" and one.get("path") == "/")
+    roots = (name for name, device in inherited.items() if device["type"] == "disk" and device.get("path") == "/")
     root = next(roots, "root")
     devices: Devices = {}
     if pool:
         devices[root] = inherited.get(root, {}) | {"type": "disk", "path": "/", "pool": pool}
     if network:
-        nic = min((name for name, one in inherited.items() if one["type"] == "nic"), default="eth0")
+        nic = min((name for name, device in inherited.items() if device["type"] == "nic"), default="eth0")
         devices[nic] = {"type": "nic", "network": network, "name": inherited.get(nic, {}).get("name", "eth0")}
     chosen = pool or inherited.get(root, {}).get("pool")
     if not chosen:

@@ -111,14 +111,14 @@ def test(directory: str | None, target: str, name: str | None) -> int:
     if not names:
         raise ApiError("There is no notification channel. Add one with: lxd-node notification add")
     exit_code = 0
-    for one in names:
+    for channel_name in names:
         try:
-            location = client.request("POST", f"{_url(one)}/test?target={quote(target, safe='')}")["location"]
+            location = client.request("POST", f"{_url(channel_name)}/test?target={quote(target, safe='')}")["location"]
         except ApiError as error:
             echo(f"Error: {escape_unprintable(str(error))}", err=True)
             exit_code = 1
         else:
-            echo(f"Sent a test message to {one}" + ("" if location == "none" else f" from {location}"))
+            echo(f"Sent a test message to {channel_name}" + ("" if location == "none" else f" from {location}"))
     return exit_code
 
 

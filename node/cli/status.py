@@ -77,7 +77,8 @@ def _print(report: dict[str, Any]) -> None:
     _print_services(report.get("services") or [])
     for name, protection in report["protection"].items():
         echo(f"{name + ':':<10}{protection['status']}. {protection['message']}")
-    advice = [one["remedy"] for one in report["findings"]] + [one["message"] for one in report["protection"].values()]
+    advice = [finding["remedy"] for finding in findings]
+    advice += [protection["message"] for protection in report["protection"].values()]
     hint = remotes.switch_hint(click.get_current_context(), ": ".join(advice))
     if hint:
         echo(f"\n{hint}")

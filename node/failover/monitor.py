@@ -159,7 +159,7 @@ def _plan(node: Node, member: int, lease: Lease, cold_start: ColdStart) -> Lease
             except NodeError as error:
                 problems[id] = f"{error}{copies.advice(view, instance)}"
                 continue
-            if unfenced := groups.names(one for one in group if one.id not in lease.containers):
+            if unfenced := groups.names(peer for peer in group if peer.id not in lease.containers):
                 problems[id] = (
                     f"{unfenced}, which must fail over with it, may still be running on the failed member. Start that "
                     "member"

@@ -307,5 +307,5 @@ def _why_unprotected(view: View, instance: Expanded, usable: list[GroupReplica],
         ]
         if all(obstacles):
             return f"its standby {name_of(view, usable[0].member)} {obstacles[0]}"
-    is_listed = lease is not None and all(one.id in lease.containers for one in groups.of(view, instance))
+    is_listed = lease is not None and all(peer.id in lease.containers for peer in groups.of(view, instance))
     return "" if is_listed else "its member is still setting up failover for it"

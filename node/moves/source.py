@@ -397,7 +397,8 @@ class MoveSource:
         snapshots = self._root_volumes.snapshot_names(id)
         if not snapshots or self.is_shared(id) or failover_policy.is_replicated(self._node.store.view(), instance.pool):
             return False
-        for snapshot in snapshots if is_running else ["", *snapshots]:
+        to_check = snapshots if is_running else ["", *snapshots]
+        for snapshot in to_check:
             async with self._mounted(instance, snapshot) as volume:
                 if await fsutil.hollow_files(volume):
                     return True

@@ -171,7 +171,7 @@ def _explain_sharing(view: View, instance: Expanded, staying: list[Expanded], ta
     command = shell_command(
         "lxd-node move", instance.name, target=name_of(view, target), project=explicit_project(instance.project)
     )
-    together = groups.names({one.id: one for one in (*groups.of(view, instance), *staying)}.values())
+    together = groups.names({peer.id: peer for peer in (*groups.of(view, instance), *staying)}.values())
     return f'is also attached to {groups.names(staying)}. To move {together} together, run "{command}"'
 
 

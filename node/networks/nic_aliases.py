@@ -109,7 +109,8 @@ def addresses_of(nic: AliasedNic, config: Mapping[str, str], leased: list[str]) 
         subnet = ip_interface(config[key]).network
         candidates = [*leased, configured, DhcpServer("", config, ()).derived_address(key, nic.hwaddr)]
         # An application with ADDRESS/PREFIX does not use DHCP.
-        for text in [configured] if "/" in configured else candidates:
+        possible = [configured] if "/" in configured else candidates
+        for text in possible:
             with suppress(ValueError):
                 address = ip_address(text.partition("/")[0].partition("%")[0])
                 if address in subnet:

@@ -132,6 +132,7 @@ class Backups:
                 with interruptible():
                     summaries = await self._upload(session, subject, captured, chain)
             first = captured.manifest.instance
+            group_instances = captured.manifest.instances if subject.group else ()
             backup = Backup(
                 id=session.id,
                 sequence=captured.manifest.sequence,
@@ -148,7 +149,7 @@ class Backups:
                     InstanceRef(
                         id=instance.id, name=instance.own.name, was_running=instance.was_running, stack=instance.stack
                     )
-                    for instance in (captured.manifest.instances if subject.group else ())
+                    for instance in group_instances
                 ],
                 stack=first.stack if first else "",
             )

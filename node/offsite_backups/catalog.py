@@ -133,7 +133,8 @@ def visible_series(view: View, projects: Collection[str] | None) -> Iterator[Ser
     """Yield the backup series (one per object and target) of the named projects, or of all if `projects` is None."""
     ids = filter(None, (project_id(view, name) for name in sorted(projects or ())))
     own = (series for id in ids for _key, series in view.all(SERIES, id))
-    return (series for series in (all_series(view) if projects is None else own) if view.get(TARGETS, series.target))
+    selected = all_series(view) if projects is None else own
+    return (series for series in selected if view.get(TARGETS, series.target))
 
 
 async def find(view: View, id: str, projects: Collection[str] | None) -> Found:

@@ -646,7 +646,8 @@ class Restores:
         )
         async with self._images.incoming(project=project) as incoming:
             with interruptible():
-                for part in ("metadata", "rootfs") if image.split else ("metadata",):
+                parts = ("metadata", "rootfs") if image.split else ("metadata",)
+                for part in parts:
                     await backup.repository.stream(
                         manifest.tags(backup.id, FILES_PART), f"/{part}", partial(incoming.write, part)
                     )

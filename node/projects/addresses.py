@@ -86,9 +86,11 @@ def check_transaction(tx: Tx) -> None:
     by_value = defaultdict(list)
     for gain in gains:
         by_value[gain[1].value].append(gain)
-    for other_id, other in tx.peek.all(INSTANCES) if ranges else _possible_holders(tx.peek, by_value):
+    others = tx.peek.all(INSTANCES) if ranges else _possible_holders(tx.peek, by_value)
+    for other_id, other in others:
         for held in _of_instance(tx.peek, other_id, other):
-            for project, address in gains if held.is_range else (*by_value.get(held.value, ()), *ranges):
+            may_overlap = gains if held.is_range else (*by_value.get(held.value, ()), *ranges)
+            for project, address in may_overlap:
                 id, instance, nic = gains[project, address]
                 if id != other_id and address.overlaps(held) and are_separated(tx.peek, project, other.project):
                     raise Forbidden(

@@ -76,7 +76,8 @@ def configured(project: Project) -> dict[str, int]:
 
 def _limits_of(project: Project | None) -> list[str]:
     """Return the general limits, and those that a project sets for single pools."""
-    return [*LIMITS, *sorted(key for key in (project.config if project else ()) if key.startswith(POOL_PREFIX))]
+    keys = project.config if project else ()
+    return [*LIMITS, *sorted(key for key in keys if key.startswith(POOL_PREFIX))]
 
 
 def disk_limit_key(view: View, project: str, pool: str) -> str:

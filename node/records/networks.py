@@ -319,7 +319,8 @@ def dns_obstacle(network: Network | None, nic: Mapping[str, str]) -> str:
 def _alias_obstacle(network: Network | None, project: str, nic: Mapping[str, str]) -> str:
     if (obstacle := dns_obstacle(network, nic)) or network is None:
         return obstacle
-    for alias in dns_aliases.of_nic(nic) if network.project == DEFAULT_PROJECT else ():
+    aliases = dns_aliases.of_nic(nic) if network.project == DEFAULT_PROJECT else ()
+    for alias in aliases:
         if not _is_own_name(dns_aliases.short_name(alias, dns_aliases.domain_of(network.config)), project):
             suffix = f"End it with .{project}.internal, or use" if _has_domain(project) else "Use"
             return (

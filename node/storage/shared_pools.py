@@ -69,7 +69,8 @@ class SharedPools:
         defined = view.get(POOLS, view.find(KIND, pool.name) or "")
         own = defined.member_state(local_member).config if defined else {}
         driver = find(pool.driver)(self._node.directory, pool.name, own | pool.config)
-        configs = [pool.config, *(part.config for part in (defined.parts.values() if defined else ()))]
+        member_parts = defined.parts.values() if defined else ()
+        configs = [pool.config, *(part.config for part in member_parts)]
         pool = msgspec.structs.replace(pool, config={key: pool.config[key] for key in pool.config.keys() - {RECOVER}})
         self._node.store.dry_run(lambda tx: pools_db.begin(tx, pool, local_member))
         self._check_store_is_unambiguous(driver)

@@ -52,7 +52,8 @@ def parse_vlans(value: str) -> tuple[int, ...]:
     ranges: list[tuple[int, int]] = []
     for entry in split_list(value):
         first, dash, last = entry.partition("-")
-        for bound in (first, last) if dash else (first,):
+        bounds = (first, last) if dash else (first,)
+        for bound in bounds:
             _tagged_vlan(bound or value)
         if int(first) > int(last or first):
             raise ValueError(f'Invalid VLAN ID range "{entry}": the first ID is greater than the last')

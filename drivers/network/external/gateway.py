@@ -47,7 +47,8 @@ def find(links: Links, segment: Link | None, version: int) -> Gateway | None:
         if _GATEWAY not in route:
             continue
         index = struct.unpack("=I", route[_INTERFACE])[0]
-        for link in [segment] if segment else links.by_name.values():
+        candidates = [segment] if segment else links.by_name.values()
+        for link in candidates:
             if link.number == index and link.is_ethernet:
                 return Gateway(link.name, str(ip_address(route[_GATEWAY])))
     return None

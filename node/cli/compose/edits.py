@@ -245,7 +245,8 @@ class _Merge:
             return True
         listing = self._observe(path, 0, True) if _is_directory(present) else None
         is_empty = True
-        for child in (join(path, name) for name in (listing.names if listing else ())):
+        names = listing.names if listing else ()
+        for child in (join(path, name) for name in names):
             if found := self._present(child):
                 is_empty &= self._choice(child) != "keep" and self._remove(child, found)
         if is_empty:
@@ -255,7 +256,8 @@ class _Merge:
     def _remove_additions(self, path: str) -> None:
         """Delete what only the volume has in a directory. Half of an old database would corrupt the new one."""
         listing = self._observe(path, 0, True) if _is_directory(self._present(path)) else None
-        for child in (join(path, name) for name in (listing.names if listing else ())):
+        names = listing.names if listing else ()
+        for child in (join(path, name) for name in names):
             if child not in self._local and self._choice(child) == "overwrite" and (found := self._present(child)):
                 self._remove(child, found)
 

@@ -301,8 +301,9 @@ def _abandoned_copies(stack: Stack, site: ProjectObjects) -> list[str]:
     }
     problems = []
     for old in data_volumes(stack.owner, site):
-        is_left = SOURCE in old["config"] and old["name"] not in stack.volumes
-        for service, path in new.keys() & last_mounts(stack.owner, site, old) if is_left else ():
+        if SOURCE not in old["config"] or old["name"] in stack.volumes:
+            continue
+        for service, path in new.keys() & last_mounts(stack.owner, site, old):
             selector = (old["pool"], old["name"])
             project = stack.owner.project
             keep = shell_command(

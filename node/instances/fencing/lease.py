@@ -263,8 +263,8 @@ class LeaseHolder:
         grace = _KILL_GRACE + await self._start_fence()
         started = now()
         await node.log.barrier(_BARRIER_TIMEOUT)
-        if await self._renew(started):
-            for id in self._wanted() - fence.registered() if self._eligible is not None else ():
+        if await self._renew(started) and self._eligible is not None:
+            for id in self._wanted() - fence.registered():
                 fence.arm(id, self._cgroup_of(expand(node.store.view(), id)))
         record, terms = self._record(), self._terms(grace)
         # New terms cannot be committed on a full disk, and the attempt would cost the lease that is held.

@@ -114,7 +114,8 @@ class Candidates:
             service = find_service(view, address)
             reaches = {int(key): reach for key, reach in view.all(REACH, address)}
             responding = reaches.keys() & self.reachable & self._unavailable.keys()
-            backends = {member: name_of(view, member) for member in (backend_members(view, service) if service else ())}
+            backend_ids = backend_members(view, service) if service else ()
+            backends = {member: name_of(view, member) for member in backend_ids}
             self._paths[address] = Paths({member: reaches[member] for member in responding}, backends)
         return self._paths[address]
 
