@@ -86,7 +86,9 @@ def _command(context: click.Context) -> Iterator[str]:
     yield f"## {context.command_path}"
     yield f"```\n{' '.join([context.command_path, *command.collect_usage_pieces(context)])}\n```"
     yield inspect.cleandoc(command.help or "").replace("\b\n", "")
-    records = (one.get_help_record(context) for one in command.params if isinstance(one, click.Option))
+    records = (
+        parameter.get_help_record(context) for parameter in command.params if isinstance(parameter, click.Option)
+    )
     if options := [record for record in records if record]:
         yield _table(("Option", "Description"), ((f"`{names}`", text) for names, text in options))
     if isinstance(command, click.Group):
@@ -174,7 +176,9 @@ def extensions() -> Iterator[str]:
         "[known differences](../lxd-differences.md). The table shows the routes and keys that an extension adds."
     )
     rows = []
-    for name, gaps in sorted((one.name, one.gaps) for one in EXTENSIONS if one.state != "absent"):
+    for name, gaps in sorted(
+        (extension.name, extension.gaps) for extension in EXTENSIONS if extension.state != "absent"
+    ):
         paths = {_path(route.path) for route in _public_routes(routes.declarations()) if route.extension == name}
         keys = {key.name for entity in ENTITIES for key in entity.keys if key.extension == name}
         rows.append((f"`{name}`", _code([*sorted(paths), *sorted(keys)]) + (gaps and f" Incomplete: {gaps}")))
@@ -186,7 +190,10 @@ def entitlements() -> Iterator[str]:
     yield "A [group](../access.md#groups) can have these. Any access to a project or its instances includes viewing it."
     for entity_type, definitions in ENTITLEMENTS.items():
         yield f"## {entity_type.capitalize()}"
-        yield _table(("Entitlement", "Meaning"), ((f"`{name}`", one.description) for name, one in definitions.items()))
+        yield _table(
+            ("Entitlement", "Meaning"),
+            ((f"`{name}`", definition.description) for name, definition in definitions.items()),
+        )
 
 
 def metrics() -> Iterator[str]:
@@ -195,7 +202,7 @@ def metrics() -> Iterator[str]:
     yield "[Monitoring](../monitoring.md) explains how to collect them."
     for title, definitions in (("Instances", INSTANCE_METRICS), ("Members", MEMBER_METRICS)):
         yield f"## {title}"
-        rows = ((f"`{one.name}`", one.type, _code(one.labels), one.help) for one in definitions)
+        rows = ((f"`{metric.name}`", metric.type, _code(metric.labels), metric.help) for metric in definitions)
         yield _table(("Name", "Type", "Labels", "Description"), rows)
 
 
@@ -207,8 +214,8 @@ def events() -> Iterator[str]:
     yield _table(
         ("Object", "Actions"),
         (
-            (one.prefix.replace("-", " ").capitalize(), _code(f"{one.prefix}-{verb}" for verb in one.verbs if verb))
-            for one in OBJECT_TYPES
+            (kind.prefix.replace("-", " ").capitalize(), _code(f"{kind.prefix}-{verb}" for verb in kind.verbs if verb))
+            for kind in OBJECT_TYPES
         ),
     )
     yield "## Other changes"

@@ -61,7 +61,7 @@ def run_in(member: Daemon, name: str, text: str) -> str:
 def addresses(member: Daemon, name: str, interface: str = "eth0") -> list[str]:
     """Return the global addresses of an interface."""
     found = member.get(f"/1.0/instances/{name}/state")["network"][interface]["addresses"]
-    return [one["address"] for one in found if one["scope"] == "global"]
+    return [address["address"] for address in found if address["scope"] == "global"]
 
 
 def resolve(member: Daemon, client: str, name: str) -> set[str]:

@@ -44,5 +44,5 @@ def ask(member: Daemon, path: str, *headers: str, method: str = "GET") -> tuple[
 
 
 def cookie(macaroons: list[Any]) -> str:
-    text = json.dumps([json.loads(one.serialize(JsonSerializer())) for one in macaroons])
+    text = json.dumps([json.loads(macaroon.serialize(JsonSerializer())) for macaroon in macaroons])
     return f"Cookie: macaroon-auth={b64encode(text.encode()).decode()}"

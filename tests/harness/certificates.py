@@ -109,7 +109,7 @@ def expensive_chain() -> KeyPair:
     created = []
     for place in range(40):
         subject, issuer = (
-            x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, str(one))]) for one in (place, place + 1)
+            x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, str(depth))]) for depth in (place, place + 1)
         )
         builder = x509.CertificateBuilder(issuer, subject, key.public_key(), x509.random_serial_number())
         builder = builder.not_valid_before(until - datetime.timedelta(days=2)).not_valid_after(until)
@@ -119,5 +119,5 @@ def expensive_chain() -> KeyPair:
             builder = builder.add_extension(x509.BasicConstraints(True, None), critical=True)
             builder = builder.add_extension(forbidden, critical=True)
         created.append(builder.sign(key, hashes.SHA256()))
-    chain = "".join(one.public_bytes(serialization.Encoding.PEM).decode() for one in created)
+    chain = "".join(certificate.public_bytes(serialization.Encoding.PEM).decode() for certificate in created)
     return KeyPair(chain, _pair(created[0], key).key)

@@ -57,9 +57,9 @@ def dentry_evictor(process: int) -> Iterator[Callable[[], None]]:
 
     def leave() -> bool:
         """Move the process and its descendants out of the cgroup, then remove it."""
-        for one in (own / "cgroup.procs").read_text().split():
+        for process in (own / "cgroup.procs").read_text().split():
             with suppress(ProcessLookupError):
-                (top / "cgroup.procs").write_text(one)
+                (top / "cgroup.procs").write_text(process)
         own.rmdir()
         return True
 

@@ -52,7 +52,9 @@ def stack_of(
     services: Json, site: ProjectObjects = SITE, top: Json | None = None, version: str = "1", **options: Any
 ) -> Stack:
     """Translate the services of a file in /shop. `top` has its other sections, and `version` that of local files."""
-    document = {"services": {name: {"image": "app"} | one for name, one in services.items()}} | (top or {})
+    document = {"services": {name: {"image": "app"} | definition for name, definition in services.items()}} | (
+        top or {}
+    )
     return translate(document, replace(Options(owner=OWNER, directory="/shop"), **options), site, FakeFiles(version))
 
 
@@ -64,8 +66,8 @@ def brought_up(stack: Stack, site: ProjectObjects = SITE) -> ProjectObjects:
         state = {"status": "Stopped", "state": {"exit_status": 0}} if service.is_job else {"status": "Running"}
         instances[service.instance] = instance | state | {"name": service.instance, "location": "m2"}
     volumes = {
-        name: {"name": name, "pool": one.pool, "config": one.config, "location": "m2"}
-        for name, one in stack.volumes.items()
+        name: {"name": name, "pool": volume.pool, "config": volume.config, "location": "m2"}
+        for name, volume in stack.volumes.items()
     }
     networks = {name: {"name": name, "type": "overlay", "config": config} for name, config in stack.networks.items()}
     forwards = (stack.forward,) if stack.forward else ()
@@ -88,4 +90,4 @@ def outline(steps: list[plan.Step]) -> list[str]:
 
 
 def disks(stack: Stack, service: int = 0) -> dict[str, dict[str, str]]:
-    return {one["path"]: one for one in stack.services[service].devices.values() if one["type"] == "disk"}
+    return {device["path"]: device for device in stack.services[service].devices.values() if device["type"] == "disk"}

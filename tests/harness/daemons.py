@@ -455,7 +455,7 @@ class Cluster:
             for member in self.members:
                 if member.process is not None and member.process.poll() is None:
                     name = member.get("/internal/cluster/status")["leader"]
-                    if result := [one for one in self.members if one.name == name]:
+                    if result := [member for member in self.members if member.name == name]:
                         return result[0]
             return None
 

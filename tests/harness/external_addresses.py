@@ -85,8 +85,12 @@ class Neighbor:
             while True:
                 replies.append(sock.recv(128, socket.MSG_DONTWAIT))
         if ":" in address:
-            return {self._names[one[26:32]] for one in replies if one[0] == 136 and one[8:24] == target and one[26:]}
-        return {self._names[one[8:14]] for one in replies if one[7] == 2 and one[14:18] == target}
+            return {
+                self._names[reply[26:32]]
+                for reply in replies
+                if reply[0] == 136 and reply[8:24] == target and reply[26:]
+            }
+        return {self._names[reply[8:14]] for reply in replies if reply[7] == 2 and reply[14:18] == target}
 
     def _request(self, target: bytes) -> socket.socket:
         sock = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)

@@ -144,7 +144,9 @@ class ForkServers:
                     inherited.callback(os.close, descriptor)
                 process = self.start(name, prefix, argv, env, streams)
             stack.callback(process.kill)
-            return subprocess.CompletedProcess(argv, process.wait(timeout), *(one.result(timeout) for one in outputs))
+            return subprocess.CompletedProcess(
+                argv, process.wait(timeout), *(output.result(timeout) for output in outputs)
+            )
 
     def close(self) -> None:
         """Stop the servers. The processes that they started keep running."""

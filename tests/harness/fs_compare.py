@@ -25,7 +25,7 @@ def container_view(path: Path, idmap: IdMap) -> Iterator[Path]:
 
     The kernel also translates the IDs in capabilities and ACLs.
     """
-    inward = tuple(IdMapEntry(one.Isuid, one.Isgid, one.Nsid, one.Hostid, one.Maprange) for one in idmap)
+    inward = tuple(IdMapEntry(entry.Isuid, entry.Isgid, entry.Nsid, entry.Hostid, entry.Maprange) for entry in idmap)
     target = Path(tempfile.mkdtemp(prefix="lxd-node-seen-"))
     mount(path, target, inward)
     try:
@@ -116,9 +116,9 @@ def _data(path: str, size: int) -> list[tuple[int, int]]:
     return result
 
 
-def differences(one: Tree, other: Tree) -> str:
+def differences(first: Tree, other: Tree) -> str:
     """Return the properties in which two trees differ, each with an example path, or "" if they are equal."""
-    odd = {f"{len(one.keys() ^ other.keys())} files": min(one.keys() ^ other.keys(), default="")}
-    for name in one.keys() & other.keys():
-        odd |= {fact: name for fact, value in one[name].items() if value != other[name][fact]}
+    odd = {f"{len(first.keys() ^ other.keys())} files": min(first.keys() ^ other.keys(), default="")}
+    for name in first.keys() & other.keys():
+        odd |= {fact: name for fact, value in first[name].items() if value != other[name][fact]}
     return ", ".join(f"{fact} ({name!r})" for fact, name in sorted(odd.items()) if name)

@@ -38,8 +38,8 @@ def cluster_with_image_server(made: Cluster, **preseed: Any) -> Iterator[Cluster
 def with_cleanup(cluster: Cluster) -> Iterator[Daemon]:
     """Yield the cluster's first member. On exit, check for partial downloads and delete containers and images."""
     yield cluster[2]
-    for one in cluster.members[1:]:
-        assert not list((one.directory / "images").glob(".incoming-*"))
+    for member in cluster.members[1:]:
+        assert not list((member.directory / "images").glob(".incoming-*"))
     for url in cluster[2].get(CONTAINERS):
         cluster[2].delete(url)
     for server in cluster.members[:2]:

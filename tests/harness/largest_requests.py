@@ -120,8 +120,8 @@ def _leaves(kind: inspect.Type, path: tuple[str, ...] = ()) -> Iterator[tuple[tu
     """Yield the path and type of each field whose size a client chooses."""
     kind = _concrete(kind)
     if isinstance(kind, inspect.StructType):
-        for one in kind.fields:
-            yield from _leaves(one.type, (*path, one.encode_name))
+        for field in kind.fields:
+            yield from _leaves(field.type, (*path, field.encode_name))
     elif not isinstance(kind, _FIXED_SIZE):
         yield path, kind
 
@@ -133,7 +133,7 @@ def _entry(kind: inspect.Type, number: int) -> object:
     if isinstance(kind, inspect.LiteralType):
         return kind.values[0]
     if isinstance(kind, inspect.StructType):
-        required = {one.encode_name: _entry(one.type, number) for one in kind.fields if one.required}
+        required = {field.encode_name: _entry(field.type, number) for field in kind.fields if field.required}
         return {"name": f"e{number}", **required}
     return {"type": "none"}
 

@@ -58,13 +58,13 @@ def violations(history: Iterable[Operation]) -> dict[str, list[Operation]]:
     keys: dict[str, list[Operation]] = defaultdict(list)
     for operation in history:
         keys[operation.key].append(operation)
-    ordered = {key: sorted(result, key=lambda one: one.invoked) for key, result in keys.items()}
+    ordered = {key: sorted(result, key=lambda operation: operation.invoked) for key, result in keys.items()}
     return {key: result for key, result in ordered.items() if not is_linearizable(result)}
 
 
 def is_linearizable(operations: Sequence[Operation]) -> bool:
     """Return whether one key's operations, sorted by invocation time, are linearizable."""
-    known = sum(1 << number for number, one in enumerate(operations) if one.result != "unknown")
+    known = sum(1 << number for number, operation in enumerate(operations) if operation.result != "unknown")
     seen: set[tuple[int, str]] = set()
     stack = [(0, ABSENT)]
     while stack:
@@ -82,16 +82,16 @@ def _steps(operations: Sequence[Operation], done: int, state: str) -> list[tuple
     """Return the successor states. An operation can be next if it began before any remaining one returned."""
     steps = []
     limit = NEVER
-    for number, one in enumerate(operations):
-        if one.invoked > limit:
+    for number, operation in enumerate(operations):
+        if operation.invoked > limit:
             break
         if done >> number & 1:
             continue
-        limit = min(limit, one.returned)
-        after = next_state(state, one)
-        if after == state and one.result != "unknown":
+        limit = min(limit, operation.returned)
+        after = next_state(state, operation)
+        if after == state and operation.result != "unknown":
             return [(done | 1 << number, state)]
         if after is not None and after != state:
-            steps.append((done | 1 << number, after, one.result == "unknown"))
+            steps.append((done | 1 << number, after, operation.result == "unknown"))
     steps.sort(key=lambda step: not step[2])  # Pop operations with known results first.
     return [(mask, after) for mask, after, _ in steps]

@@ -34,11 +34,11 @@ def join_at_once(cluster: Cluster, joiners: list[Daemon]) -> None:
 
 
 def names(member: Daemon) -> set[str]:
-    return {one["server_name"] for one in member.get("/1.0/cluster/members?recursion=1")}
+    return {entry["server_name"] for entry in member.get("/1.0/cluster/members?recursion=1")}
 
 
 def votes(member: Daemon) -> list[bool]:
-    return [one["role"] != "spare" for one in member.get("/1.0/cluster/members?recursion=1")]
+    return [entry["role"] != "spare" for entry in member.get("/1.0/cluster/members?recursion=1")]
 
 
 @pytest.fixture

@@ -124,14 +124,14 @@ class Switch:
         """Bring a host's link back up."""
         run("ip", "-n", self._name, "link", "set", f"port{number}", "up")
 
-    def separate(self, one: int, other: int) -> Callable[[], None]:
+    def separate(self, first: int, other: int) -> Callable[[], None]:
         """Pass no frames between two hosts, which keep their carriers and reach the rest. Return what ends this.
 
         Only one pair can be separated at a time.
         """
 
         def isolate(state: str) -> None:
-            for number in (one, other):
+            for number in (first, other):
                 run("bridge", "-n", self._name, "link", "set", "dev", f"port{number}", "isolated", state)
 
         isolate("on")

@@ -150,7 +150,7 @@ class OciImage:
     @property
     def config_blob(self) -> bytes:
         """The image's configuration file."""
-        rootfs = {"type": "layers", "diff_ids": [one.diff_id for one in self.layers]}
+        rootfs = {"type": "layers", "diff_ids": [layer.diff_id for layer in self.layers]}
         platform = {"architecture": self.architecture, "os": "linux", "created": "2024-01-02T03:04:05.123456789Z"}
         return json.dumps({**platform, "config": self.config, "rootfs": rootfs}).encode()
 

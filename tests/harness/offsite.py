@@ -80,7 +80,9 @@ def backups_of(server: Daemon, name: str) -> list[dict[str, Any]]:
 
 def status_of(server: Daemon, name: str) -> dict[str, Any]:
     """Return the state of the backups of the only object with a name, on the only target."""
-    (state,) = (one for one in server.get("/1.0/backup-status?all-projects=true")["subjects"] if one["name"] == name)
+    (state,) = (
+        subject for subject in server.get("/1.0/backup-status?all-projects=true")["subjects"] if subject["name"] == name
+    )
     return dict(state)
 
 

@@ -93,8 +93,10 @@ def s3_server(directory: Path, host: Host, port: int = 9000) -> Iterator[TargetS
     variables = {"AWS_ACCESS_KEY_ID": "backup-user", "AWS_SECRET_ACCESS_KEY": SECRET}
     location = f"s3:http://{address}/backups/cluster"
     own = {"RCLONE_AUTH_KEY": f'"backup-user,{SECRET}"'}
-    with TargetServer(host, port, argv, location, directory / "backups/cluster", variables, (), own).running() as one:
-        yield one
+    with TargetServer(
+        host, port, argv, location, directory / "backups/cluster", variables, (), own
+    ).running() as server:
+        yield server
 
 
 @contextmanager
@@ -113,8 +115,8 @@ def rest_server(directory: Path, host: Host, port: int = 8000, *, append_only: b
     variables = {"RESTIC_REST_USERNAME": "backup-user", "RESTIC_REST_PASSWORD": SECRET}
     options = ("--ca-file", str(directory / "ca.crt"))
     location = f"rest:https://{address}/cluster"
-    with TargetServer(host, port, argv, location, directory / "data/cluster", variables, options).running() as one:
-        yield one
+    with TargetServer(host, port, argv, location, directory / "data/cluster", variables, options).running() as server:
+        yield server
 
 
 @contextmanager
@@ -138,8 +140,8 @@ def sftp_server(directory: Path, host: Host, port: int = 2222) -> Iterator[Targe
     host_key = (directory / "host.pub").read_text().strip()
     options = ("--ssh-identity", str(directory / "identity"), "--ssh-host-key", host_key)
     location = f"sftp://root@{host.address}:{port}/~/cluster"
-    with TargetServer(host, port, argv, location, directory / "home/cluster", {}, options).running() as one:
-        yield one
+    with TargetServer(host, port, argv, location, directory / "home/cluster", {}, options).running() as server:
+        yield server
 
 
 def newer_restic() -> Path:

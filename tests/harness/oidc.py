@@ -187,7 +187,11 @@ class _StopAtCallback(urllib.request.HTTPRedirectHandler):
 def catch_up(cluster: Cluster) -> None:
     """Wait until all members have applied all changes so far. Authentication reads a member's own replica."""
     for member in cluster.members:
-        within(60, "a current read", lambda one=member: "x-lxd-node-stale" not in one.request("GET", "/1.0/logins")[1])
+        within(
+            60,
+            "a current read",
+            lambda reader=member: "x-lxd-node-stale" not in reader.request("GET", "/1.0/logins")[1],
+        )
 
 
 def configure(cluster: Cluster, config: dict[str, str]) -> None:

@@ -93,7 +93,7 @@ def booted(member: Daemon, name: str, *, has_ipv6: bool = True) -> Station:
         state = member.get(f"/1.0/instances/{name}/state")
         assert "eth0" in (state["network"] or {})
         nic = state["network"]["eth0"]
-        own = {one["family"]: one["address"] for one in nic["addresses"] if one["scope"] == "global"}
+        own = {address["family"]: address["address"] for address in nic["addresses"] if address["scope"] == "global"}
         assert len(own) == 1 + has_ipv6, nic
         guest = Station(f"/proc/{state['pid']}/ns/net", own["inet"], own.get("inet6", ""), nic["hwaddr"])
         assert guest.run("ip route show default")

@@ -81,7 +81,7 @@ async def refresh(origin: Driver, pool: Driver, snapshots: Sequence[str], existi
     assert common, "no common snapshot"
     sources = {name: volume(name) for name in (*snapshots, "") if name not in existing}
     targets = sources | {"": volume("stage")}
-    sender, receiver = (STREAM_FORMATS[one.stream_format](one, Path("/nonexistent")) for one in (origin, pool))
+    sender, receiver = (STREAM_FORMATS[side.stream_format](side, Path("/nonexistent")) for side in (origin, pool))
     sizes = list[int]()
 
     async def counted(blocks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:

@@ -41,7 +41,7 @@ class Receivers:
     def items(self, inbox: str, type: str) -> list[Any]:
         """Return the items of one type that a webhook has accepted, each with the `sender` of its message."""
         bodies = [message["body"] for message in self.messages(inbox)]
-        return [one | {"sender": body["sender"]} for body in bodies for one in body["items"] if one["type"] == type]
+        return [item | {"sender": body["sender"]} for body in bodies for item in body["items"] if item["type"] == type]
 
     def wait(self, inbox: str, type: str, count: int = 1) -> list[Any]:
         """Wait until `items` has at least `count` entries, and return them."""

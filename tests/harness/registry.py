@@ -68,7 +68,7 @@ class Registry:
         kind = f"{_DOCKER}.distribution.manifest.v2+json" if docker else f"{_OCI}.manifest.v1+json"
         config = f"{_DOCKER}.container.image.v1+json" if docker else f"{_OCI}.config.v1+json"
         layer = f"{_DOCKER}.image.rootfs.diff.tar." if docker else f"{_OCI}.layer.v1.tar+"
-        layers = [self._blob(name, layer + one.compression, one.blob) for one in image.layers]
+        layers = [self._blob(name, layer + image_layer.compression, image_layer.blob) for image_layer in image.layers]
         return self._revision(name, kind, config=self._blob(name, config, image.config_blob), layers=layers)
 
     def _revision(self, name: str, kind: str, **fields: object) -> dict[str, Any]:

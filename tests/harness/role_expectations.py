@@ -34,7 +34,10 @@ _OPERATE_PROJECT = _VIEW_PROJECT | _OPERATE | _can(_CRUD, *_PROJECT_KINDS.values
 _ON_INSTANCE = {
     "user": _USE,
     "operator": _OPERATE,
-    **{f"can_{one.split()[0]}": {one, "view instances"} for one in sorted(_OPERATE | _can("edit delete", "instances"))},
+    **{
+        f"can_{action.split()[0]}": {action, "view instances"}
+        for action in sorted(_OPERATE | _can("edit delete", "instances"))
+    },
 }
 _ON_PROJECT = {
     "viewer": _VIEW_PROJECT,

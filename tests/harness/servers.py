@@ -112,13 +112,15 @@ def server_pair(directory: Path, image: bytes, environment: dict[str, str]) -> I
             member.post("/1.0/storage-pools", POOL)
             member.post("/1.0/networks", BRIDGE)
             member.put("/1.0/profiles/default", PROFILE)
-        one, other = created.members
-        done = one.call("POST", "/1.0/images", image)
-        one.post("/1.0/images/aliases", {"name": "bb", "target": done["metadata"]["fingerprint"]})
-        one.lxc("remote", "add", "other", f"https://{other.address}", "--accept-certificate", f"--password={PASSWORD}")
+        first, other = created.members
+        done = first.call("POST", "/1.0/images", image)
+        first.post("/1.0/images/aliases", {"name": "bb", "target": done["metadata"]["fingerprint"]})
+        first.lxc(
+            "remote", "add", "other", f"https://{other.address}", "--accept-certificate", f"--password={PASSWORD}"
+        )
         # In pull mode the sink connects to the first server, so the client needs a remote with a network address.
-        one.lxc("remote", "add", "this", f"https://{one.address}", "--accept-certificate", f"--password={PASSWORD}")
-        yield one, other
+        first.lxc("remote", "add", "this", f"https://{first.address}", "--accept-certificate", f"--password={PASSWORD}")
+        yield first, other
     finally:
         created.stop()
 

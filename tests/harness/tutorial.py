@@ -46,7 +46,7 @@ def readme_commands() -> list[tuple[str, str]]:
     commands = []
     for place, lines in re.findall(r"# On (.+)\n((?:[^#\n].*\n)+)", block):
         places = SERVERS if place == "every server" else [place]
-        commands += [(one, line) for line in lines.splitlines() for one in places]
+        commands += [(place, line) for line in lines.splitlines() for place in places]
     return commands
 
 
@@ -116,8 +116,8 @@ class Tutorial:
             print(time.strftime("%T"), f"{place}# {command}\n{output[-1500:]}", flush=True)
             self._tokens |= _join_tokens(output)
         # The reader does not wait for anything.
-        assert [one["status"] for one in self._get("cluster/failover")] == ["Protected"]
-        assert [one["status"] for one in self._get("offsite-backups") if one["name"] == "web"] == ["Good"]
+        assert [instance["status"] for instance in self._get("cluster/failover")] == ["Protected"]
+        assert [backup["status"] for backup in self._get("offsite-backups") if backup["name"] == "web"] == ["Good"]
         assert self.run(_WORKSTATION, f"curl -fsSm 20 {_ADDRESS}") == "nginx"
         self._wait_for_statuses("cluster/addresses", ["Protected"])
         print(self.run("alpha", "lxc storage show default --target beta; lxd-node status || true"), flush=True)
@@ -157,7 +157,7 @@ class Tutorial:
             ("cluster/addresses", ["Protected"]),
         ):
             self._wait_for_statuses(path, wanted)
-        assert {one["status"] for one in self._get("offsite-backups") if one["name"] == "web"} == {"Good"}
+        assert {backup["status"] for backup in self._get("offsite-backups") if backup["name"] == "web"} == {"Good"}
 
     def _give_address_to(self, server: str) -> None:
         """Any member may hold the address. It is the harder case if that is the one that dies."""
@@ -167,7 +167,7 @@ class Tutorial:
         self.check_service()
 
     def _wait_for_statuses(self, path: str, wanted: list[str]) -> None:
-        within(120, f"{path} has {wanted}", lambda: [one["status"] for one in self._get(path)] == wanted)
+        within(120, f"{path} has {wanted}", lambda: [entry["status"] for entry in self._get(path)] == wanted)
 
     def _get(self, path: str) -> Any:
         return json.loads(self.run("alpha", f"lxc query '/1.0/{path}?recursion=1'"))

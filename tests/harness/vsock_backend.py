@@ -102,7 +102,9 @@ class _Ring:
             os.eventfd_write(self._call, 1)
 
     def _memory(self, address: int, length: int, space: str) -> memoryview:
-        region = next(one for one in self._regions if 0 <= address - getattr(one, space) < len(one.view))
+        region = next(
+            candidate for candidate in self._regions if 0 <= address - getattr(candidate, space) < len(candidate.view)
+        )
         return region.view[address - getattr(region, space) :][:length]
 
 

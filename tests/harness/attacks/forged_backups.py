@@ -30,7 +30,7 @@ def forged(content: bytes, name: str, container: dict[str, Any], *snapshots: dic
     Each snapshot gets a copy of the container's files. The container and each snapshot get a CRIU checkpoint.
     """
     texts = {
-        "index.yaml": {"name": name, "pool": "default", "snapshots": [one["name"] for one in snapshots]},
+        "index.yaml": {"name": name, "pool": "default", "snapshots": [snapshot["name"] for snapshot in snapshots]},
         "container/backup.yaml": {
             "container": {"name": name, "profiles": ["default"], **container},
             "snapshots": list(snapshots),
@@ -42,11 +42,11 @@ def forged(content: bytes, name: str, container: dict[str, Any], *snapshots: dic
             entry, data = tarfile.TarInfo(f"backup/{path}"), json.dumps(text).encode()
             entry.size = len(data)
             new.addfile(entry, io.BytesIO(data))
-        for top in ("container", *(f"snapshots/{one['name']}" for one in snapshots)):
+        for top in ("container", *(f"snapshots/{snapshot['name']}" for snapshot in snapshots)):
             new.addfile(tarfile.TarInfo(f"backup/{top}/state/inventory.img"))
         for result in list(old):
             if result.name.startswith("backup/container/rootfs"):
-                for top in ("container", *(f"snapshots/{one['name']}" for one in snapshots)):
+                for top in ("container", *(f"snapshots/{snapshot['name']}" for snapshot in snapshots)):
                     copied = copy(result)
                     copied.name = result.name.replace("backup/container", f"backup/{top}", 1)
                     copied.linkname = result.linkname.replace("backup/container", f"backup/{top}", 1)

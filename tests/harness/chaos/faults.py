@@ -148,7 +148,7 @@ class Faults:
 
     def _is_healthy(self) -> bool:
         info = self._members[0].get("/internal/cluster/status")["members"]
-        return all(one["role"] != "spare" and one["heartbeat_age"] < 1 for one in info)
+        return all(member["role"] != "spare" and member["heartbeat_age"] < 1 for member in info)
 
     # Links
 

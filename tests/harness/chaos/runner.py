@@ -174,7 +174,7 @@ class Chaos:
         for client in self._clients:
             client.join()
         info = [member.get("/internal/cluster/digest") for member in self._cluster.members]
-        return len({(one["index"], one["digest"]) for one in info}) == 1
+        return len({(member["index"], member["digest"]) for member in info}) == 1
 
     def _check_history(self) -> None:
         for client in self._clients:
@@ -186,9 +186,9 @@ class Chaos:
         self.report.refused = sum(client.refused for client in self._clients)
         refusals = {value: reason for client in self._clients for value, reason in client.refusals.items()}
         for key, operations in violations(history).items():
-            refused = sorted(refusals.keys() & {one.result for one in operations})
+            refused = sorted(refusals.keys() & {operation.result for operation in operations})
             causes = [f"{value} was read, but refused: {refusals[value]}" for value in refused]
-            lines = "\n".join(f"  {one}" for one in (*causes, *operations))
+            lines = "\n".join(f"  {event}" for event in (*causes, *operations))
             raise InvariantViolation(f"seed {self.report.seed}: the history of {key} is not linearizable:\n{lines}")
 
     def _final_reads(self, keys: Collection[str]) -> list[Operation]:

@@ -234,7 +234,7 @@ class CrashFixture:
 
     def delete_published_image(self) -> None:
         """Delete the published image."""
-        [result] = [one for one in self.server.get("/1.0/images?recursion=1") if one["properties"] == {"a": "b"}]
+        [result] = [image for image in self.server.get("/1.0/images?recursion=1") if image["properties"] == {"a": "b"}]
         self.server.delete(f"/1.0/images/{result['fingerprint']}")
 
     def export(self) -> None:
@@ -382,7 +382,9 @@ class CrashFixture:
         try:
             within(30, what, is_wanted)
         except AssertionError as error:
-            raise AssertionError(f"not {what}: {min((_difference(seen, one) for one in wanted), key=len)}") from error
+            raise AssertionError(
+                f"not {what}: {min((_difference(seen, expected) for expected in wanted), key=len)}"
+            ) from error
         return seen
 
 

@@ -171,8 +171,8 @@ class MembershipFixture:
 def _is_settled(member: Daemon, names: set[str]) -> bool:
     """Assert that the member list, trust list and Raft configuration equal `names`, with the right voter count."""
     status = member.get("/internal/cluster/status")
-    listed = {one["server_name"] for one in member.get("/1.0/cluster/members?recursion=1")}
-    trusted = {one["name"] for one in status["members"] if one["phase"] == "member"}
+    listed = {entry["server_name"] for entry in member.get("/1.0/cluster/members?recursion=1")}
+    trusted = {entry["name"] for entry in status["members"] if entry["phase"] == "member"}
     voters, learners = set(status["raft"]["voters"]), set(status["raft"]["learners"])
     result = listed, trusted, voters | learners, len(voters)
     assert result == (names, names, names, (len(names) - 1) | 1), f"listed, trusted, in Raft, voters: {result}"
@@ -181,7 +181,7 @@ def _is_settled(member: Daemon, names: set[str]) -> bool:
 
 def _digests_match(members: Sequence[Daemon]) -> bool:
     info = [member.get("/internal/cluster/digest") for member in members]
-    return all(one == info[0] for one in info)
+    return all(status == info[0] for status in info)
 
 
 def _can_forward(member: Daemon, other: Daemon) -> bool:

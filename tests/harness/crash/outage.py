@@ -145,9 +145,9 @@ class Outage:
 
     def _on_the_host(self) -> Iterator[str]:
         yield from _persistent_problems(
-            lambda: (one for pool in self._pools for one in storage_leaks.mismatches(self._server, pool))
+            lambda: (mismatch for pool in self._pools for mismatch in storage_leaks.mismatches(self._server, pool))
         )
-        yield from (f"unknown: {one}" for one in self._server.get("/internal/cluster/status")["unknown"])
+        yield from (f"unknown: {name}" for name in self._server.get("/internal/cluster/status")["unknown"])
 
     def _empty(self) -> None:
         for collection in ("containers", *(f"storage-pools/{pool}/volumes/custom" for pool in self._pools)):

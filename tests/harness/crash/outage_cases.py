@@ -93,7 +93,7 @@ class Case:
 def list_volumes(server: Daemon, pool: str) -> list[str]:
     """Return `POOL KIND NAME` for each volume in a pool, except image volumes."""
     result = server.get(f"/1.0/storage-pools/{pool}/volumes?recursion=1")
-    return [f"{pool} {one['type']} {one['name']}" for one in result if one["type"] != "image"]
+    return [f"{pool} {volume['type']} {volume['name']}" for volume in result if volume["type"] != "image"]
 
 
 def mark_of(server: Daemon, volume: str) -> str:

@@ -79,7 +79,9 @@ class Report:
         """Yield one row per operation with its numbers of lines, crashes and failures."""
         yield f"{'':24}{'lines':>8}{'deaths':>8}{'failures':>10}"
         for what in dict.fromkeys(death.what for death in self.recorded):
-            counts = (sum(one.what == what for one in result) for result in (self.recorded, self.reached, self.failed))
+            counts = (
+                sum(point.what == what for point in result) for result in (self.recorded, self.reached, self.failed)
+            )
             lines, deaths, failures = counts
             yield f"{what:24}{lines:8}{deaths:8}{failures:10}"
 
@@ -104,7 +106,9 @@ def sweep_crash_points(
             with found() as ground:
                 if not report.recorded:
                     report.recorded = ground.record()
-                    due.extend([one for one in report.recorded if one.line.startswith(tuple(folders))][first::step])
+                    due.extend(
+                        [point for point in report.recorded if point.line.startswith(tuple(folders))][first::step]
+                    )
                 while due:
                     death = due.popleft()
                     tried[death] += 1

@@ -82,6 +82,8 @@ class Scene:
 def leading(cluster: Cluster) -> tuple[Daemon, list[Daemon]]:
     """Wait for three voters and return the leader and the followers."""
     members = "/1.0/cluster/members?recursion=1"
-    within(10, "all three members are voters", lambda: all(one["role"] != "spare" for one in cluster[1].get(members)))
+    within(
+        10, "all three members are voters", lambda: all(member["role"] != "spare" for member in cluster[1].get(members))
+    )
     leader = cluster.leader()
     return leader, [member for member in cluster.members if member is not leader]

@@ -31,5 +31,5 @@ def unpersisted(three: Cluster, member: Daemon) -> Iterator[None]:
     time.sleep(3 * IDLE_COMMIT)
     with at(member, "stall"):
         yield
-        for one in three.members:
-            one.kill()
+        for stopped in three.members:
+            stopped.kill()

@@ -80,8 +80,8 @@ def _api_state(server: Daemon, containers: list[dict[str, Any]]) -> Iterator[str
         for key, value in container["config"].items():
             yield f"{name}: config {key}={value}"
         for kind in ("snapshots", "backups"):
-            yield from (f"{name}: {kind} {one['name']}" for one in container[kind] or [])
-        yield from (f"{name}: interface {one}" for one in container["state"]["network"] or {})
+            yield from (f"{name}: {kind} {entry['name']}" for entry in container[kind] or [])
+        yield from (f"{name}: interface {interface}" for interface in container["state"]["network"] or {})
     for image in server.get("/1.0/images?recursion=1"):
         yield f"image {image['properties']} {[alias['name'] for alias in image['aliases']]}"
     for entry in server.get("/1.0/trash?recursion=1"):

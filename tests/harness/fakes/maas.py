@@ -57,11 +57,11 @@ class FakeMaas:
             device["hostname"]: (
                 device["parent"].removeprefix("id-"),
                 {
-                    one["name"]: (
-                        one["mac_address"],
-                        {link["subnet"]["name"]: link["ip_address"] for link in one["links"]},
+                    interface["name"]: (
+                        interface["mac_address"],
+                        {link["subnet"]["name"]: link["ip_address"] for link in interface["links"]},
                     )
-                    for one in device["interface_set"]
+                    for interface in device["interface_set"]
                 },
             )
             for device in self._devices.values()
@@ -98,15 +98,15 @@ class FakeMaas:
 
     def _handlers(self, method: str, op: str) -> dict[str, Callable[..., Any]]:
         device, interfaces = r"devices/([^/]+)/", r"nodes/([^/]+)/interfaces/"
-        one = interfaces + r"(\d+)/"
+        interface_path = interfaces + r"(\d+)/"
         table: dict[tuple[str, str], dict[str, Callable[..., Any]]] = {
             ("GET", ""): {"machines/": self._find_machines, "devices/": self._find_devices, "subnets/": self._all},
             ("POST", ""): {"devices/": self._create},
-            ("PUT", ""): {device: self._change, one: self._change_interface},
-            ("DELETE", ""): {device: self._delete, one: self._delete_interface},
+            ("PUT", ""): {device: self._change, interface_path: self._change_interface},
+            ("DELETE", ""): {device: self._delete, interface_path: self._delete_interface},
             ("POST", "create_physical"): {interfaces: self._create_interface},
-            ("POST", "link_subnet"): {one: self._link},
-            ("POST", "unlink_subnet"): {one: self._unlink},
+            ("POST", "link_subnet"): {interface_path: self._link},
+            ("POST", "unlink_subnet"): {interface_path: self._unlink},
         }
         return table.get((method, op), {})
 
@@ -123,9 +123,9 @@ class FakeMaas:
     def _find_devices(self, fields: Fields) -> Any:
         addresses = set(fields["mac_address"])
         return [
-            one
-            for one in self._devices.values()
-            if addresses & {interface["mac_address"] for interface in one["interface_set"]}
+            device
+            for device in self._devices.values()
+            if addresses & {interface["mac_address"] for interface in device["interface_set"]}
         ]
 
     def _create(self, fields: Fields) -> Any:
@@ -149,7 +149,7 @@ class FakeMaas:
         return self._device(id)
 
     def _check_name(self, name: str, id: str) -> None:
-        if any(one["hostname"] == name for other, one in self._devices.items() if other != id):
+        if any(device["hostname"] == name for other, device in self._devices.items() if other != id):
             raise HttpError(400, '{"hostname": ["Node with this Hostname already exists."]}')
 
     def _delete(self, _fields: Fields, id: str) -> None:
@@ -162,7 +162,7 @@ class FakeMaas:
         return self._devices[id]
 
     def _interface(self, id: str, number: str) -> dict[str, Any]:
-        result = [one for one in self._device(id)["interface_set"] if one["id"] == int(number)]
+        result = [interface for interface in self._device(id)["interface_set"] if interface["id"] == int(number)]
         if not result:
             raise HttpError(404, "Not Found")
         interface: dict[str, Any] = result[0]
@@ -179,10 +179,15 @@ class FakeMaas:
 
     def _change_interface(self, fields: Fields, id: str, number: str) -> Any:
         result, [name], [address] = self._interface(id, number), fields["name"], fields["mac_address"]
-        others = [one for device in self._devices.values() for one in device["interface_set"] if one is not result]
-        if any(one["mac_address"] == address for one in others):
+        others = [
+            interface
+            for device in self._devices.values()
+            for interface in device["interface_set"]
+            if interface is not result
+        ]
+        if any(interface["mac_address"] == address for interface in others):
             raise HttpError(400, '{"mac_address": ["This MAC address is already in use."]}')
-        if any(one["name"] == name for one in self._device(id)["interface_set"] if one is not result):
+        if any(interface["name"] == name for interface in self._device(id)["interface_set"] if interface is not result):
             raise HttpError(400, '{"name": ["Interface with this name exists."]}')
         vlan = {"id": int(fields["vlan"][0])} if "vlan" in fields else result["vlan"]
         result.update(name=name, mac_address=address, vlan=vlan)
@@ -193,14 +198,14 @@ class FakeMaas:
 
     def _link(self, fields: Fields, id: str, number: str) -> Any:
         result = self._interface(id, number)
-        subnet = next(one for one in self.subnets if one["id"] == int(fields["subnet"][0]))
+        subnet = next(candidate for candidate in self.subnets if candidate["id"] == int(fields["subnet"][0]))
         if result["vlan"] != subnet["vlan"] or fields["mode"] != ["STATIC"]:
             raise HttpError(400, '{"subnet": ["Select a valid choice."]}')
         network = ipaddress.ip_network(str(subnet["cidr"]))
         taken = {
             link["ip_address"]
-            for one in self._devices.values()
-            for nic in one["interface_set"]
+            for device in self._devices.values()
+            for nic in device["interface_set"]
             for link in nic["links"]
         }
         free = (str(address) for address in network.hosts() if str(address) not in taken)

@@ -27,8 +27,8 @@ def check_history(world: Simulation, member: Member) -> None:
         whole = chunk.after <= known or _was_sent(world, member, chunk.after) or given_up
         world.require(whole, f"{at} lacks what follows {known}, up to {chunk.after}")
         known = max(known, chunk.index)
-        for one in chunk.entries:
-            world.require(world.committed[one.index] == one.command, f"{at} tells another entry at {one.index}")
+        for entry in chunk.entries:
+            world.require(world.committed[entry.index] == entry.command, f"{at} tells another entry at {entry.index}")
     written = member.running.archive.written
     world.require(known >= written or _was_sent(world, member, written), f"{at} ends at {known}")
 

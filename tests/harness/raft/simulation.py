@@ -150,9 +150,9 @@ class Simulation:
         if up and self.members[a].alive and self.members[b].alive:
             self.links[pair] = next(self._generations)
             self._ping(pair, self.links[pair])
-            for one, other in (pair, pair[::-1]):
-                self.members[one].running.set_connected(other, up=True)
-                self.members[one].wake()
+            for first, other in (pair, pair[::-1]):
+                self.members[first].running.set_connected(other, up=True)
+                self.members[first].wake()
 
     def _ping(self, pair: tuple[int, int], generation: int) -> None:
         """Send keepalive pings, as the transport does on idle connections."""
@@ -165,10 +165,10 @@ class Simulation:
         """Drop a link and its in-flight messages. It reconnects after `mend_after` seconds or, if None, on `heal`."""
         pair = self._pair(a, b)
         if self.links.pop(pair, None) is not None:
-            for one, other in (pair, pair[::-1]):
-                if self.members[one].alive:
-                    self.members[one].running.set_connected(other, up=False)
-                    self.members[one].wake()
+            for first, other in (pair, pair[::-1]):
+                if self.members[first].alive:
+                    self.members[first].running.set_connected(other, up=False)
+                    self.members[first].wake()
         if mend_after is not None:
             self.after(mend_after, lambda: self.link_up(a, b))
 
@@ -342,9 +342,9 @@ class Simulation:
     def check_logs(self) -> None:
         """Check Log Matching: logs with the same term at an index are identical up to that index."""
         journals = [member.running.journal for member in self.members.values() if member.alive]
-        for one, other in itertools.combinations(journals, 2):
-            start, end = max(one.base, other.base) + 1, min(one.last, other.last)
-            pairs = list(zip(one.entries(start, end), other.entries(start, end), strict=True))
+        for first, other in itertools.combinations(journals, 2):
+            start, end = max(first.base, other.base) + 1, min(first.last, other.last)
+            pairs = list(zip(first.entries(start, end), other.entries(start, end), strict=True))
             agreed = False
             for ours, theirs in reversed(pairs):
                 agreed = agreed or ours[2] == theirs[2]

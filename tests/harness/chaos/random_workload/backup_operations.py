@@ -38,7 +38,7 @@ def saved_contents(model: Model, item: Item) -> list[Item]:
 
     A volume has no data if it has opted out, or if it did not exist. A restore creates an empty one for both.
     """
-    saved = [replace(one.copy(), snapshots={}, is_running=False) for one in (item, *model.attached(item))]
+    saved = [replace(part.copy(), snapshots={}, is_running=False) for part in (item, *model.attached(item))]
     for volume in saved[1:]:
         volume.data = None if volume.config.get(SCHEDULE) == "@never" else volume.data
     missing = sorted({(disk.pool, disk.volume) for disk in item.disks.values() if not model.resolve(item, disk)})
@@ -66,21 +66,21 @@ def lacks_size(backup: Backup) -> bool:
 
 def back_up(g: Generator) -> Operation:
     g.require(len(g.backups) < MOST + 2)
-    one = g.instance() if g.chance(0.75) else g.volume()
+    item = g.instance() if g.chance(0.75) else g.volume()
     number = g.number()
 
     def effect(model: Model) -> None:
-        model.captured[number] = _capture(model, model.find(one))
+        model.captured[number] = _capture(model, model.find(item))
 
-    is_volume = one.kind == "volume"
-    path = f"{BACKUPS}?project={one.project}" + (f"&target={one.member}" if is_volume else "")
-    run = request("POST", path, {"kind": one.kind, "name": one.name, "pool": one.pool if is_volume else ""})
-    return Operation(f"back up {one.label}", run, [effect], members=[one.member], number=number)
+    is_volume = item.kind == "volume"
+    path = f"{BACKUPS}?project={item.project}" + (f"&target={item.member}" if is_volume else "")
+    run = request("POST", path, {"kind": item.kind, "name": item.name, "pool": item.pool if is_volume else ""})
+    return Operation(f"back up {item.label}", run, [effect], members=[item.member], number=number)
 
 
 def recorded(listed: dict[str, Any], number: int, captures: Sequence[Capture]) -> Backup:
     """Return an operation's backup as the API lists it, with the possible contents that have its volumes."""
-    ids = {(one["pool"], one["name"]): one["id"] for one in listed["volumes"]}
+    ids = {(volume["pool"], volume["name"]): volume["id"] for volume in listed["volumes"]}
     contents: list[list[Item]] = []
     stacks: list[list[Item]] = []
     is_group = bool(listed["group"]) and not listed["stack"]
@@ -102,9 +102,9 @@ def recorded(listed: dict[str, Any], number: int, captures: Sequence[Capture]) -
 
 def schedule_backups(g: Generator) -> Operation:
     """Turn on or off backups that are due all the time, or leave a volume out of its instances' backups."""
-    one = g.item()
-    schedule = g.one_of([OFTEN, "@never"] if one.kind == "volume" else [OFTEN])
-    return replace(configure(one, {SCHEDULE: "" if one.config.get(SCHEDULE) else schedule}), is_alone=True)
+    item = g.item()
+    schedule = g.one_of([OFTEN, "@never"] if item.kind == "volume" else [OFTEN])
+    return replace(configure(item, {SCHEDULE: "" if item.config.get(SCHEDULE) else schedule}), is_alone=True)
 
 
 def delete_backup(g: Generator) -> Operation:
@@ -121,7 +121,7 @@ def delete_backup(g: Generator) -> Operation:
 def _pick(g: Generator, kind: str = "") -> tuple[Backup, dict[str, Any]]:
     """Return a backup of a kind, or else one to restore as a whole, and its entry in the API with the present names."""
     backup = g.one_of(
-        one for one in g.backups.values() if (one.contents[0][0].kind == kind if kind else not one.is_group)
+        backup for backup in g.backups.values() if (backup.contents[0][0].kind == kind if kind else not backup.is_group)
     )
     listed = call(g.site.api, "GET", f"{BACKUPS}/{backup.id}")
     g.about += [listed["name"], *(volume["name"] for volume in listed["volumes"])]
@@ -280,8 +280,12 @@ def restore_in_place(g: Generator) -> Operation:
     present = {volume["id"]: volume["name"] for volume in listed["volumes"]}
     names = {place: present[id] for place, id in backup.volume_ids.items()}
     key = (listed["project"], listed["name"])
-    same = [one for one in g.model.live(saved.kind) if (one.project, one.name) == key]
-    old = g.pick(one for one in same if one.flavor == saved.flavor and g.is_idle(one)) if same else None
+    same = [candidate for candidate in g.model.live(saved.kind) if (candidate.project, candidate.name) == key]
+    old = (
+        g.pick(candidate for candidate in same if candidate.flavor == saved.flavor and g.is_idle(candidate))
+        if same
+        else None
+    )
     g.require(old or len(g.model.live(saved.kind)) < MOST + 2)
     restore = Restore(
         *key,
@@ -363,25 +367,33 @@ def restore_file(g: Generator) -> Operation:
     g.require(len(backup.contents) == 1)
     saved = Model([item for item in backup.contents[0] if item.data is not None])
     then = saved.items[0]
-    one = g.instance(lambda one: (one.project, one.name, one.id) == (listed["project"], listed["name"], then.id))
-    same = (name for name, disk in sorted(then.disks.items()) if one.disks.get(name) == disk)
+    instance = g.instance(
+        lambda candidate: (
+            (candidate.project, candidate.name, candidate.id) == (listed["project"], listed["name"], then.id)
+        )
+    )
+    same = (name for name, disk in sorted(then.disks.items()) if instance.disks.get(name) == disk)
     device = g.one_of(["", *(name for name in same if saved.resolve(then, then.disks[name]))])
     name = g.one_of(visible(*mounted_at(saved, then, device)))
     path = f"{guest_directory(device)}/{name}"
 
     def effect(model: Model) -> None:
-        item, prefix = mounted_at(model, model.find(one), device)
+        item, prefix = mounted_at(model, model.find(instance), device)
         item.data = item.markers | {prefix + name}
 
     run = request("POST", f"{BACKUPS}/{backup.id}/restore", {"path": path})
-    return Operation(f"restore {path} of backup {backup.id} into {one.label}", run, [effect], members=[one.member])
+    return Operation(
+        f"restore {path} of backup {backup.id} into {instance.label}", run, [effect], members=[instance.member]
+    )
 
 
 def run_restore_test(g: Generator) -> Operation:
     """Have the daemon test a backup, which may be a scheduled one. The copy must vanish, even after a kill."""
     everything = call(g.site.api, "GET", f"{BACKUPS}?recursion=1&all-projects=true")
-    candidates = (one for one in everything if one["kind"] == "instance" and g.is_near(one["name"]))
-    listed = g.one_of(candidates, label=lambda one: one["name"])
+    candidates = (
+        candidate for candidate in everything if candidate["kind"] == "instance" and g.is_near(candidate["name"])
+    )
+    listed = g.one_of(candidates, label=lambda candidate: candidate["name"])
     g.about.append(listed["name"])
     backup = g.backups.get(listed["id"])
 

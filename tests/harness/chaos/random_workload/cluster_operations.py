@@ -53,7 +53,7 @@ def set_limits(g: Generator) -> Operation:
 
 def delete_project(g: Generator) -> Operation:
     """Delete the limited project by force, and create it again. After a kill, it is gone or has all its objects."""
-    g.instance(lambda one: one.project == LIMITED)
+    g.instance(lambda instance: instance.project == LIMITED)
     g.require(all(entry.project != LIMITED for entry in g.model.diverged))  # That would become orphaned volumes.
     path = f"/1.0/projects/{LIMITED}"
     count = sum(item.project == LIMITED for item in g.model.items)
@@ -79,10 +79,10 @@ def delete_project(g: Generator) -> Operation:
         model.items = [item for item in model.items if item.project != LIMITED]
 
     def stopped(model: Model, instances: Sequence[Item]) -> None:
-        for one in instances:
-            model.find(one).is_running = False
+        for instance in instances:
+            model.find(instance).is_running = False
 
-    running = [one for one in g.model.live("instance") if one.project == LIMITED and one.is_running]
+    running = [instance for instance in g.model.live("instance") if instance.project == LIMITED and instance.is_running]
     subsets = (chosen for size in range(1, len(running) + 1) for chosen in itertools.combinations(running, size))
     operation = Operation(
         f"delete project {LIMITED} by force",

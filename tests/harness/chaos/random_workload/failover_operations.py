@@ -44,15 +44,15 @@ _ORPHANS_APPEAR = 2
 
 
 def protect(g: Generator) -> Operation:
-    one = g.instance(lambda one: one.pool == FAST)
-    is_on = not one.is_protected or g.chance(0.5)
-    return configure(one, PROTECTION | {"cluster.failover": str(is_on).lower()})
+    instance = g.instance(lambda candidate: candidate.pool == FAST)
+    is_on = not instance.is_protected or g.chance(0.5)
+    return configure(instance, PROTECTION | {"cluster.failover": str(is_on).lower()})
 
 
 def change_standby(g: Generator) -> Operation:
     """Name the standby of an instance, or leave the choice to the cluster again."""
-    one = g.instance(lambda one: one.is_protected)
-    return configure(one, {"cluster.failover.standby": g.member(one.member) if g.chance(0.7) else ""})
+    instance = g.instance(lambda candidate: candidate.is_protected)
+    return configure(instance, {"cluster.failover.standby": g.member(instance.member) if g.chance(0.7) else ""})
 
 
 def join_group(g: Generator) -> Operation:
@@ -61,11 +61,13 @@ def join_group(g: Generator) -> Operation:
     users = g.model.users(volume)
     if g.chance(0.4):
         beside = (
-            one for one in g.model.live("instance") if (one.project, one.member) == (volume.project, volume.member)
+            candidate
+            for candidate in g.model.live("instance")
+            if (candidate.project, candidate.member) == (volume.project, volume.member)
         )
-        one = g.one_of(one for one in beside if one not in users and has_free_device(one))
-        g.about.append(one.name)
-        return attachment(g, one, volume)
+        instance = g.one_of(candidate for candidate in beside if candidate not in users and has_free_device(candidate))
+        g.about.append(instance.name)
+        return attachment(g, instance, volume)
     new = g.new("instance", volume.project, FAST, volume.member)
     new.disks = {"d0": Disk(volume.pool, volume.name)}
     config = PROTECTION if users[0].is_protected else {}
@@ -82,40 +84,42 @@ def join_group(g: Generator) -> Operation:
 def leave_group(g: Generator) -> Operation:
     """Take an instance out of its group, by detaching a shared volume or by deleting the instance."""
 
-    def shared(one: Item) -> list[str]:
-        volumes = ((name, g.model.resolve(one, disk)) for name, disk in sorted(one.disks.items()))
+    def shared(user: Item) -> list[str]:
+        volumes = ((name, g.model.resolve(user, disk)) for name, disk in sorted(user.disks.items()))
         return [name for name, volume in volumes if volume and len(g.model.users(volume)) > 1]
 
-    one = g.instance(shared)
+    instance = g.instance(shared)
     if g.chance(0.5):
-        return detachment(one, g.one_of(name for name in shared(one) if name != PROFILE_DISK))
+        return detachment(instance, g.one_of(name for name in shared(instance) if name != PROFILE_DISK))
 
     def run(api: Daemon) -> Any:
-        if one.is_running:
-            call(api, "PUT", url(one, "/state"), {"action": "stop", "force": True})
-        return call(api, "DELETE", url(one))
+        if instance.is_running:
+            call(api, "PUT", url(instance, "/state"), {"action": "stop", "force": True})
+        return call(api, "DELETE", url(instance))
 
     def stopped(model: Model) -> None:
-        model.find(one).is_running = False
+        model.find(instance).is_running = False
 
     def deleted(model: Model) -> None:
-        model.put_into_trash(model.find(one))
+        model.put_into_trash(model.find(instance))
 
-    return Operation(f"stop and delete {one.label}", run, [deleted], [stopped], members=[one.member], is_alone=True)
+    return Operation(
+        f"stop and delete {instance.label}", run, [deleted], [stopped], members=[instance.member], is_alone=True
+    )
 
 
 def replicate(g: Generator) -> Operation:
     """Replicate now. Beside another operation, this stands for an interval that ends in the middle of it."""
-    one = g.instance(lambda one: one.is_protected)
-    return Operation(f"replicate {one.label}", request("POST", url(one, "/replica"), {}), members=MEMBERS)
+    instance = g.instance(lambda candidate: candidate.is_protected)
+    return Operation(f"replicate {instance.label}", request("POST", url(instance, "/replica"), {}), members=MEMBERS)
 
 
-def _handover(before: Model, one: Item, *, is_forced: bool = False) -> Operation:
-    requested = [item.id for item in before.service(one) if item.kind == "instance"]
+def _handover(before: Model, subject: Item, *, is_forced: bool = False) -> Operation:
+    requested = [item.id for item in before.service(subject) if item.kind == "instance"]
 
     def effect(model: Model, member: str) -> None:
         # A forced failover goes ahead of a combined move, which may have changed the instance's project by then.
-        model.move_service(need(model.by_id(one.id)) if is_forced else model.find(one), member)
+        model.move_service(need(model.by_id(subject.id)) if is_forced else model.find(subject), member)
 
     def after_split(model: Model, member: str) -> None:
         # A handover takes the instances that were a group at its request, even if an edit has split them since.
@@ -125,32 +129,39 @@ def _handover(before: Model, one: Item, *, is_forced: bool = False) -> Operation
 
     variants = (effect, after_split) if len(requested) > 1 else (effect,)
     effects = [partial(variant, member=member) for variant in variants for member in MEMBERS]
-    return Operation(f"fail over {one.label}", request("POST", url(one, "/failover"), {}), effects, members=MEMBERS)
+    return Operation(
+        f"fail over {subject.label}", request("POST", url(subject, "/failover"), {}), effects, members=MEMBERS
+    )
 
 
 def fail_over(g: Generator) -> Operation:
-    return _handover(g.model, g.instance(lambda one: one.is_protected))
+    return _handover(g.model, g.instance(lambda instance: instance.is_protected))
 
 
 def force_failover(g: Generator) -> Operation:
     """Fail over as `lxd-node failover force` does. For lack of a replica, start the first copy that is offered."""
-    one = g.instance(lambda one: one.is_protected)
+    instance = g.instance(lambda candidate: candidate.is_protected)
 
     def run(api: Daemon) -> Any:
         statuses = call(api, "GET", "/1.0/cluster/failover")
-        own = (status for status in statuses if (status["project"], status["name"]) == (one.project, one.name))
+        own = (
+            status for status in statuses if (status["project"], status["name"]) == (instance.project, instance.name)
+        )
         copy = next((copy["name"] for status in own for copy in status["copies"]), "")
-        return call(api, "POST", url(one, "/failover"), {"accept_loss": True, "copy": copy})
+        return call(api, "POST", url(instance, "/failover"), {"accept_loss": True, "copy": copy})
 
     return replace(
-        _handover(g.model, one, is_forced=True), text=f"force the failover of {one.label}", run=run, accepts_loss=True
+        _handover(g.model, instance, is_forced=True),
+        text=f"force the failover of {instance.label}",
+        run=run,
+        accepts_loss=True,
     )
 
 
 def _listed_on(api: Daemon, member: Daemon, status: str = "") -> set[tuple[str, str]]:
     """Return (project, name) of the protected instances on a member, or only of those with a status."""
-    here = (one for one in call(api, "GET", "/1.0/cluster/failover") if one["location"] == member.name)
-    return {(one["project"], one["name"]) for one in here if status in ("", one["status"])}
+    here = (listed for listed in call(api, "GET", "/1.0/cluster/failover") if listed["location"] == member.name)
+    return {(listed["project"], listed["name"]) for listed in here if status in ("", listed["status"])}
 
 
 def _fail_member(site: Site, api: Daemon, victim: Daemon, fail: Callable[[], None], replicates: bool) -> Sequence[Any]:
@@ -177,7 +188,7 @@ def _not_failed_over(operation: Operation) -> str:
 
 def outage(g: Generator) -> Operation:
     """Leave a daemon dead until its protected instances have failed over, with or without replicating first."""
-    victim = g.site.members[g.instance(lambda one: one.is_protected).member]
+    victim = g.site.members[g.instance(lambda instance: instance.is_protected).member]
     api = g.site.members[g.member(victim.name)]
     replicates = g.chance(0.5)
 

@@ -53,9 +53,9 @@ def request(method: str, path: str, body: object = None) -> Callable[[Daemon], A
     return lambda api: call(api, method, path, body)
 
 
-def other(pair: Iterable[str], one: str) -> str:
+def other(pair: Iterable[str], excluded: str) -> str:
     """Return the pool or project that is not `one`."""
-    return next(item for item in pair if item != one)
+    return next(item for item in pair if item != excluded)
 
 
 def _label(value: object) -> str:
@@ -141,7 +141,9 @@ class Generator:
             near: The operation concerns an object with one of these names, if there are any.
             beside: The operation must be able to run at the same time as this one.
         """
-        shares = {one: weight * (1 if one in self._tried else _UNTRIED_FACTOR) for one, weight in weights.items()}
+        shares = {
+            choice: weight * (1 if choice in self._tried else _UNTRIED_FACTOR) for choice, weight in weights.items()
+        }
         attempts: Counter[Builder] = Counter()
         self._near = near
         self._is_paired = beside is not None
@@ -240,7 +242,7 @@ class Generator:
 
     def is_idle(self, item: Item) -> bool:
         """Return whether neither an item nor any of its users runs."""
-        return not any(one.is_running for one in (item, *self.model.users(item)))
+        return not any(part.is_running for part in (item, *self.model.users(item)))
 
     def name(self, kind: Kind) -> str:
         """Return one of a few names, so that they are reused. Sometimes it is taken, perhaps on another member."""

@@ -47,33 +47,33 @@ def launch(g: Generator) -> Operation:
     )
 
 
-def change_state(one: Item, action: str, force: bool) -> Operation:
+def change_state(instance: Item, action: str, force: bool) -> Operation:
     """Return the operation that starts, stops or restarts an instance."""
 
     def effect(model: Model, is_running: bool) -> None:
-        model.find(one).is_running = is_running
+        model.find(instance).is_running = is_running
 
     return Operation(
-        f"{action} {one.label} force={force}",
-        request("PUT", url(one, "/state"), {"action": action, "force": force, "timeout": 20}),
+        f"{action} {instance.label} force={force}",
+        request("PUT", url(instance, "/state"), {"action": action, "force": force, "timeout": 20}),
         [partial(effect, is_running=action != "stop")],
         failed=[partial(effect, is_running=False)] if action == "restart" else [],
-        members=[one.member],
+        members=[instance.member],
         needs_quorum=False,
     )
 
 
 def start(g: Generator) -> Operation:
-    one = g.instance(lambda one: not one.is_running and not g.model.missing_disks(one))
-    return change_state(one, "start", False)
+    instance = g.instance(lambda candidate: not candidate.is_running and not g.model.missing_disks(candidate))
+    return change_state(instance, "start", False)
 
 
 def stop(g: Generator) -> Operation:
-    return change_state(g.instance(lambda one: one.is_running), "stop", g.chance(0.8))
+    return change_state(g.instance(lambda instance: instance.is_running), "stop", g.chance(0.8))
 
 
 def restart(g: Generator) -> Operation:
-    return change_state(g.instance(lambda one: one.is_running), "restart", g.chance(0.6))
+    return change_state(g.instance(lambda instance: instance.is_running), "restart", g.chance(0.6))
 
 
 def mounted_at(model: Model, instance: Item, device: str) -> tuple[Item, str]:
@@ -96,9 +96,9 @@ def guest_directory(device: str) -> str:
 
 def write(g: Generator) -> Operation:
     """Add or remove a marker from inside the guest, which first lists the names and owners that it sees."""
-    one = g.instance(lambda one: one.is_running and not g.model.missing_disks(one))
-    device = g.one_of(["", *sorted(one.disks.keys() - one.read_only) * 2])
-    names = visible(*mounted_at(g.model, one, device))
+    instance = g.instance(lambda candidate: candidate.is_running and not g.model.missing_disks(candidate))
+    device = g.one_of(["", *sorted(instance.disks.keys() - instance.read_only) * 2])
+    names = visible(*mounted_at(g.model, instance, device))
     removes = len(names) > 2 and g.chance(0.4)
     name = g.one_of(names) if removes else f"m{g.number()}"
     directory = guest_directory(device)
@@ -113,54 +113,56 @@ def write(g: Generator) -> Operation:
 
     def run(api: Daemon) -> Any:
         body = {"command": ["/bin/sh", "-ec", "; ".join(script)], "record-output": True}
-        result = call(api, "POST", url(one, "/exec"), body)
+        result = call(api, "POST", url(instance, "/exec"), body)
         if result.get("return"):
             raise ApiError(f"The command ended with status {result['return']}", 400)
         return result
 
     def effect(model: Model) -> None:
-        item, prefix = mounted_at(model, model.find(one), device)
+        item, prefix = mounted_at(model, model.find(instance), device)
         item.data = item.markers - {prefix + name} if removes else item.markers | {prefix + name}
 
     def check(_before: Model, _after: Model) -> str:
         log = operation.result["output"]["1"].partition("?")[0]
-        seen = sorted(g.site.api.request("GET", f"{log}?project={one.project}")[2].decode().split())
+        seen = sorted(g.site.api.request("GET", f"{log}?project={instance.project}")[2].decode().split())
         wanted = sorted(f"{name}:{_OWNER}" for name in names)
         return "" if seen == wanted else f"the guest sees {seen} instead of {wanted}"
 
-    text = f"{'remove' if removes else 'write'} {name} in {one.label} {directory}"
-    operation = Operation(text, run, [effect], failed=[effect], members=[one.member], must_succeed=True, check=check)
+    text = f"{'remove' if removes else 'write'} {name} in {instance.label} {directory}"
+    operation = Operation(
+        text, run, [effect], failed=[effect], members=[instance.member], must_succeed=True, check=check
+    )
     return operation
 
 
-def configure(one: Item, config: dict[str, str]) -> Operation:
+def configure(item: Item, config: dict[str, str]) -> Operation:
     """Return the operation that sets keys of an instance or volume."""
-    text = f"set {one.label} " + " ".join(f"{key}={value}" for key, value in config.items())
-    return Operation(text, request("PATCH", url(one), {"config": config}), members=[one.member])
+    text = f"set {item.label} " + " ".join(f"{key}={value}" for key, value in config.items())
+    return Operation(text, request("PATCH", url(item), {"config": config}), members=[item.member])
 
 
 def change_id_map(g: Generator) -> Operation:
-    one = g.instance(g.is_idle)
+    instance = g.instance(g.is_idle)
     keys = ("security.privileged", "security.idmap.isolated")
     key = g.one_of(keys)
     return replace(
-        configure(one, dict.fromkeys(keys, "") | {key: "" if one.config.get(key) else "true"}), is_alone=True
+        configure(instance, dict.fromkeys(keys, "") | {key: "" if instance.config.get(key) else "true"}), is_alone=True
     )
 
 
 def revert(g: Generator) -> Operation:
-    one = g.instance()
+    instance = g.instance()
     value = f"revert-{g.number()}"
 
     def run(api: Daemon) -> None:
-        call(api, "PATCH", url(one), {"config": {"user.workload": value}})
-        entries = call(api, "GET", f"/1.0/history?limit=10&object={quote(url(one))}")["entries"]
+        call(api, "PATCH", url(instance), {"config": {"user.workload": value}})
+        entries = call(api, "GET", f"/1.0/history?limit=10&object={quote(url(instance))}")["entries"]
         for entry in entries:
             if entry.get("revertible") and value in str(entry):
                 call(api, "POST", f"/1.0/history/{entry['id']}/revert")
                 return
 
-    return Operation(f"change and revert {one.label}", run, members=[one.member])
+    return Operation(f"change and revert {instance.label}", run, members=[instance.member])
 
 
 def disk_device(name: str, disk: Disk) -> dict[str, dict[str, str]]:
@@ -169,70 +171,75 @@ def disk_device(name: str, disk: Disk) -> dict[str, dict[str, str]]:
     return {name: {"type": "disk", "pool": disk.pool, "source": source, "path": guest_directory(name)}}
 
 
-def has_free_device(one: Item) -> bool:
+def has_free_device(instance: Item) -> bool:
     """Return whether an instance can attach a further volume."""
-    return len(one.disks) < len(_DEVICES)
+    return len(instance.disks) < len(_DEVICES)
 
 
-def attachment(g: Generator, one: Item, volume: Item) -> Operation:
+def attachment(g: Generator, instance: Item, volume: Item) -> Operation:
     """Return the operation that attaches a volume to an instance."""
-    device = next(name for name in _DEVICES if name not in one.disks)
+    device = next(name for name in _DEVICES if name not in instance.disks)
     disk = Disk(volume.pool, volume.name, SUBPATH if g.chance(0.3) else "")
     body = {"devices": disk_device(device, disk)}
 
     def effect(model: Model) -> None:
-        now = model.find(one)
+        now = model.find(instance)
         need(model.resolve(now, disk))
         now.disks[device] = disk
 
-    text = f"attach {volume.label} to {one.name} as {device} {disk.subpath}"
-    return Operation(text, request("PATCH", url(one), body), [effect], members=[one.member])
+    text = f"attach {volume.label} to {instance.name} as {device} {disk.subpath}"
+    return Operation(text, request("PATCH", url(instance), body), [effect], members=[instance.member])
 
 
 def attach(g: Generator) -> Operation:
-    one = g.instance(has_free_device)
+    instance = g.instance(has_free_device)
     volume = g.one_of(
         volume
         for volume in g.model.live("volume")
-        if (volume.project, volume.member, volume.flavor) == (one.project, one.member, "") and g.is_unused(volume)
+        if (volume.project, volume.member, volume.flavor) == (instance.project, instance.member, "")
+        and g.is_unused(volume)
     )
     g.about.append(volume.name)
-    return attachment(g, one, volume)
+    return attachment(g, instance, volume)
 
 
 def create_and_attach(g: Generator) -> Operation:
     most = 1 + g.chance(0.3)
-    one = g.instance(lambda one: len(one.disks) < most)
-    new = g.new("volume", one.project, one.pool if g.chance(0.85) else g.pool(), one.member)
-    attaching = attachment(g, one, new)
+    instance = g.instance(lambda candidate: len(candidate.disks) < most)
+    new = g.new("volume", instance.project, instance.pool if g.chance(0.85) else g.pool(), instance.member)
+    attaching = attachment(g, instance, new)
 
     def run(api: Daemon) -> Any:
         call(api, "POST", collection(new), {"name": new.name, "config": {"size": SIZE}})
         return attaching.run(api)
 
     created = [lambda model: model.add(new)]
-    return Operation(f"create and {attaching.text}", run, created, created, members=[one.member], is_alone=True)
+    return Operation(f"create and {attaching.text}", run, created, created, members=[instance.member], is_alone=True)
 
 
-def detachment(one: Item, device: str) -> Operation:
+def detachment(instance: Item, device: str) -> Operation:
     """Return the operation that removes one of an instance's own disks."""
 
     def run(api: Daemon) -> Any:
-        return edit(api, url(one), lambda body: body["devices"].pop(device, None))
+        return edit(api, url(instance), lambda body: body["devices"].pop(device, None))
 
-    effects = [lambda model: model.find(one).disks.pop(device, None)]
-    return Operation(f"detach {device} from {one.label}", run, effects, members=[one.member])
+    effects = [lambda model: model.find(instance).disks.pop(device, None)]
+    return Operation(f"detach {device} from {instance.label}", run, effects, members=[instance.member])
 
 
 def detach(g: Generator) -> Operation:
     """Remove a disk, usually one whose volume is missing."""
     is_any = g.chance(0.3)
 
-    def devices(one: Item) -> list[str]:
-        return [name for name in (sorted(one.disks) if is_any else g.model.missing_disks(one)) if name != PROFILE_DISK]
+    def devices(candidate: Item) -> list[str]:
+        return [
+            name
+            for name in (sorted(candidate.disks) if is_any else g.model.missing_disks(candidate))
+            if name != PROFILE_DISK
+        ]
 
-    one = g.instance(devices)
-    return detachment(one, g.one_of(devices(one)))
+    instance = g.instance(devices)
+    return detachment(instance, g.one_of(devices(instance)))
 
 
 def _rename(model: Model, instance: Item, name: str) -> None:
@@ -241,68 +248,68 @@ def _rename(model: Model, instance: Item, name: str) -> None:
 
 
 def rename(g: Generator) -> Operation:
-    one = g.instance(g.is_idle)
+    instance = g.instance(g.is_idle)
     name = g.name("instance")
-    run = request("POST", url(one), {"name": name})
+    run = request("POST", url(instance), {"name": name})
     return Operation(
-        f"rename {one.label} to {name}",
+        f"rename {instance.label} to {name}",
         run,
-        [lambda model: _rename(model, model.find(one), name)],
-        members=[one.member],
+        [lambda model: _rename(model, model.find(instance), name)],
+        members=[instance.member],
     )
 
 
 def move(g: Generator) -> Operation:
-    one = g.instance()
-    member = g.member(one.member)
-    name = g.name("instance") if g.chance(0.15) else one.name
+    instance = g.instance()
+    member = g.member(instance.member)
+    name = g.name("instance") if g.chance(0.15) else instance.name
 
     def effect(model: Model) -> None:
-        now = model.find(one)
+        now = model.find(instance)
         model.move(now, now.project, member)
         _rename(model, now, name)
 
-    run = request("POST", url(one, target=member), {"migration": True, "live": False, "name": name})
-    return Operation(f"move {one.label} to {name}@{member}", run, [effect], members=[one.member, member])
+    run = request("POST", url(instance, target=member), {"migration": True, "live": False, "name": name})
+    return Operation(f"move {instance.label} to {name}@{member}", run, [effect], members=[instance.member, member])
 
 
 def move_combined(g: Generator) -> Operation:
     """Move an instance to another pool or project, and perhaps member. A killed daemon may leave no part of that."""
-    one = g.instance(g.is_idle)
-    pool = other(POOLS, one.pool) if g.chance(0.6) else ""
-    project = other(PROJECTS, one.project) if g.chance(0.4) else ""
-    member = g.member(one.member) if g.chance(0.5) else ""
+    instance = g.instance(g.is_idle)
+    pool = other(POOLS, instance.pool) if g.chance(0.6) else ""
+    project = other(PROJECTS, instance.project) if g.chance(0.4) else ""
+    member = g.member(instance.member) if g.chance(0.5) else ""
     g.require(pool or project)
 
     def effect(model: Model, project: str = project, member: str = member) -> None:
-        now = model.find(one)
+        now = model.find(instance)
         now.pool = pool or now.pool
         model.move(now, project or now.project, member or now.member)
 
     def set_pool(model: Model, name: str) -> None:
-        if (now := model.by_id(one.id)) and not now.is_trashed:
+        if (now := model.by_id(instance.id)) and not now.is_trashed:
             now.pool = name
 
-    halfway = (partial(set_pool, name=pool), partial(set_pool, name=one.pool))
-    body = {"migration": True, "live": False, "name": one.name, "pool": pool, "project": project}
+    halfway = (partial(set_pool, name=pool), partial(set_pool, name=instance.pool))
+    body = {"migration": True, "live": False, "name": instance.name, "pool": pool, "project": project}
     return Operation(
-        f"move {one.label} to pool={pool} project={project} member={member}",
-        request("POST", url(one, target=member), body),
+        f"move {instance.label} to pool={pool} project={project} member={member}",
+        request("POST", url(instance, target=member), body),
         [effect],
         abandoned=[partial(effect, member=""), partial(effect, project="", member="")],
         halfway=halfway if pool and (project or member) else None,
-        members=[one.member, member or one.member],
+        members=[instance.member, member or instance.member],
         borrows=1,
     )
 
 
 def copy(g: Generator) -> Operation:
-    one = g.instance()
-    new = g.new("instance", one.project, one.pool, g.member())
-    snapshot = g.one_of(["", "", *one.snapshots])
+    instance = g.instance()
+    new = g.new("instance", instance.project, instance.pool, g.member())
+    snapshot = g.one_of(["", "", *instance.snapshots])
 
     def effect(model: Model) -> None:
-        now = model.find(one)
+        now = model.find(instance)
         copied = model.add(replace(now.as_copy(), name=new.name, member=new.member, id=new.id, config={}))
         copied.is_running = False
         copied.is_down = False
@@ -312,15 +319,15 @@ def copy(g: Generator) -> Operation:
             copied.disks = dict(saved.disks)
             copied.snapshots = {}
 
-    body = {"name": new.name, "source": {"type": "copy", "source": f"{one.name}/{snapshot}".rstrip("/")}}
-    text = f"copy {one.label} {snapshot} to {new.label}"
-    return Operation(text, request("POST", collection(new), body), [effect], members=[one.member, new.member])
+    body = {"name": new.name, "source": {"type": "copy", "source": f"{instance.name}/{snapshot}".rstrip("/")}}
+    text = f"copy {instance.label} {snapshot} to {new.label}"
+    return Operation(text, request("POST", collection(new), body), [effect], members=[instance.member, new.member])
 
 
 def refresh(g: Generator) -> Operation:
-    target = g.instance(lambda one: not one.is_running and not one.flavor)
-    peers = (one for one in g.model.live("instance") if one.project == target.project and not one.flavor)
-    source = g.one_of(one for one in peers if one is not target)
+    target = g.instance(lambda instance: not instance.is_running and not instance.flavor)
+    peers = (peer for peer in g.model.live("instance") if peer.project == target.project and not peer.flavor)
+    source = g.one_of(peer for peer in peers if peer is not target)
     g.about.append(source.name)
     id = g.number()
 
@@ -338,18 +345,18 @@ def refresh(g: Generator) -> Operation:
 
 
 def rebuild(g: Generator) -> Operation:
-    one = g.instance(lambda one: not one.is_running and not one.flavor)
+    instance = g.instance(lambda candidate: not candidate.is_running and not candidate.flavor)
 
     def effect(model: Model) -> None:
-        model.find(one).data = frozenset()
+        model.find(instance).data = frozenset()
 
-    run = request("POST", url(one, "/rebuild"), {"source": IMAGE})
-    return Operation(f"rebuild {one.label}", run, [effect], members=[one.member])
+    run = request("POST", url(instance, "/rebuild"), {"source": IMAGE})
+    return Operation(f"rebuild {instance.label}", run, [effect], members=[instance.member])
 
 
 def update_image(g: Generator) -> Operation:
-    one = g.instance(lambda one: one.flavor and len(one.snapshots) < 4)
-    tag = g.one_of(["one", "two", *["bad"] * one.is_running])
+    instance = g.instance(lambda candidate: candidate.flavor and len(candidate.snapshots) < 4)
+    tag = g.one_of(["one", "two", *["bad"] * instance.is_running])
     with_volumes = tag == "bad" or g.chance(0.5)
     snapshot = f"{BEFORE_UPDATE}{UNNAMED}{g.number()}"
     volumes = len([*_DEVICES, PROFILE_DISK]) if with_volumes else 0
@@ -358,22 +365,22 @@ def update_image(g: Generator) -> Operation:
     taken = [chosen for count in range(volumes + 1) for chosen in combinations(range(volumes), count)]
 
     def prepared(model: Model, chosen: tuple[int, ...] = taken[-1]) -> None:
-        now = model.find(one)
+        now = model.find(instance)
         for item in (now, *(volume for index, volume in enumerate(model.attached(now)) if index in chosen)):
             item.take_snapshot(snapshot)
 
     def installed(model: Model) -> None:
         if operation.error or operation.result["updated"]:
             prepared(model)
-            model.find(one).data = frozenset()
+            model.find(instance).data = frozenset()
 
     body = {"reference": f"{g.site.registry}/app:{tag}", "rollback_volumes": with_volumes}
     operation = Operation(
-        f"update {one.label} to {tag} volumes={with_volumes}",
-        request("POST", url(one, "/update"), body),
+        f"update {instance.label} to {tag} volumes={with_volumes}",
+        request("POST", url(instance, "/update"), body),
         [] if tag == "bad" else [installed],
         failed=[partial(prepared, chosen=chosen) for chosen in taken],
-        members=[one.member],
+        members=[instance.member],
         is_alone=tag == "bad",
     )
     return operation

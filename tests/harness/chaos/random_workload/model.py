@@ -146,7 +146,7 @@ class Item:
             return "[?]" if data is None else f"[{','.join(sorted(data))}]"
 
         state = "trashed" if self.is_trashed else "running" if self.is_running else ""
-        snapshots = (f"@{name}{show(one.data)}" for name, one in sorted(self.snapshots.items()))
+        snapshots = (f"@{name}{show(snapshot.data)}" for name, snapshot in sorted(self.snapshots.items()))
         disks = (f"{name}={'/'.join(filter(None, disk))}" for name, disk in sorted(self.disks.items()))
         words = (self.kind, f"{self.project}/{self.name}", self.pool, "on", self.member, state, show(self.data))
         identity = (self.stack and f"stack={self.stack}", *(f"alias={alias}" for alias in sorted(self.aliases)))
@@ -205,7 +205,9 @@ class Item:
             return None
         if not all(name in seen.snapshots and seen.snapshots[name].data in (None, named[name].data) for name in named):
             return None
-        result.snapshots = {name: Snapshot(one.data, seen.snapshots[name].disks) for name, one in named.items()}
+        result.snapshots = {
+            name: Snapshot(snapshot.data, seen.snapshots[name].disks) for name, snapshot in named.items()
+        }
         result.read_only = seen.read_only
         return replace(result, disks=dict(seen.disks), config=seen.config, has_profile=seen.has_profile)
 
@@ -226,7 +228,9 @@ class Item:
         named: dict[str, Snapshot] = {}
         for name, snapshot in self.snapshots.items():
             prefix, is_unnamed, _number = name.partition(UNNAMED)
-            candidates = (one for one in new if is_unnamed and one.startswith(prefix) and one not in named)
+            candidates = (
+                candidate for candidate in new if is_unnamed and candidate.startswith(prefix) and candidate not in named
+            )
             named[next(candidates, name)] = snapshot
         return named
 
@@ -305,7 +309,7 @@ class Model:
 
     def protected(self) -> list[Item]:
         """Return the instances that ask for failover, and what would fail over with them."""
-        return [item for one in self.live("instance") if one.is_protected for item in self.service(one)]
+        return [item for instance in self.live("instance") if instance.is_protected for item in self.service(instance)]
 
     def live(self, kind: Kind) -> list[Item]:
         """Return the instances or volumes that are not in the trash."""
@@ -315,11 +319,21 @@ class Model:
         return [item for item in self.items if item.is_trashed]
 
     def instance(self, project: str, name: str) -> Item | None:
-        return next((one for one in self.live("instance") if (one.project, one.name) == (project, name)), None)
+        return next(
+            (instance for instance in self.live("instance") if (instance.project, instance.name) == (project, name)),
+            None,
+        )
 
     def volume(self, project: str, pool: str, name: str, member: str) -> Item | None:
         key = (project, pool, name, member)
-        return next((one for one in self.live("volume") if (one.project, one.pool, one.name, one.member) == key), None)
+        return next(
+            (
+                volume
+                for volume in self.live("volume")
+                if (volume.project, volume.pool, volume.name, volume.member) == key
+            ),
+            None,
+        )
 
     def namesake(self, item: Item) -> Item | None:
         """Return what the URL of an item, which may be from another state of the model, refers to in this one."""
@@ -344,7 +358,9 @@ class Model:
         return [volume for place in places if (volume := self.resolve(instance, place))]
 
     def users(self, volume: Item) -> list[Item]:
-        return [one for one in self.live("instance") if any(volume is other for other in self.attached(one))]
+        return [
+            instance for instance in self.live("instance") if any(volume is other for other in self.attached(instance))
+        ]
 
     def stack(self, project: str, name: str) -> list[Item]:
         """Return the instances of a stack, or none if the name is ""."""
@@ -363,7 +379,7 @@ class Model:
         return self.items[-1]
 
     def remove(self, item: Item) -> None:
-        self.items = [one for one in self.items if one is not item]
+        self.items = [candidate for candidate in self.items if candidate is not item]
 
     def put_into_trash(self, item: Item) -> None:
         self.remove(item)
@@ -401,7 +417,7 @@ class Model:
         for item in service:
             linked = self.attached(item) if item.kind == "instance" else self.users(item)
             linked += [] if item.is_trashed else self.stack(item.project, item.stack)
-            service.extend([one for one in linked if one not in service])
+            service.extend([candidate for candidate in linked if candidate not in service])
         return service
 
     def move_service(self, instance: Item, member: str) -> None:
@@ -519,7 +535,8 @@ class Model:
                 item.data = older(item, item.data)
             if item.is_trashed or item.kind == "volume":
                 item.snapshots = {
-                    name: one._replace(data=older(item, one.data)) for name, one in item.snapshots.items()
+                    name: snapshot._replace(data=older(item, snapshot.data))
+                    for name, snapshot in item.snapshots.items()
                 }
         return model
 

@@ -109,7 +109,7 @@ class Observation:
         trees = (f"{tree.member} {'/'.join(path.parts[-3:])} {list(tree.data)}" for path, tree in self.paths.items())
         return [
             *map(str, self.items),
-            *(f"diverged {one.name} on {one.member}" for one in self.diverged),
+            *(f"diverged {copy.name} on {copy.member}" for copy in self.diverged),
             *sorted(trees),
         ]
 
@@ -138,7 +138,9 @@ def observe(site: Site, api: Daemon) -> Observation:
         if not item.is_trashed:
             item.data = data(item)
         if item.kind == "instance" and not item.is_trashed:
-            item.snapshots = {name: Snapshot(data(item, name), one.disks) for name, one in item.snapshots.items()}
+            item.snapshots = {
+                name: Snapshot(data(item, name), snapshot.disks) for name, snapshot in item.snapshots.items()
+            }
     seen = Observation(items, paths)
     for entry in failover.diverged_data(api):
         _add_diverged(seen, entry)
@@ -174,49 +176,52 @@ def _disks(devices: Mapping[str, Mapping[str, str]]) -> dict[str, Disk]:
 
 
 def _instances(api: Daemon) -> Iterator[Item]:
-    for one in call(api, "GET", "/1.0/instances?recursion=2&all-projects=true"):
-        state = (one["state"] or {}).get("status")
-        if one["status"] not in ("Running", "Stopped") or state != one["status"]:
-            raise ApiError(f"{one['name']} is {one['status']}, and its state says {state}", 0)
+    for instance in call(api, "GET", "/1.0/instances?recursion=2&all-projects=true"):
+        state = (instance["state"] or {}).get("status")
+        if instance["status"] not in ("Running", "Stopped") or state != instance["status"]:
+            raise ApiError(f"{instance['name']} is {instance['status']}, and its state says {state}", 0)
         yield Item(
             "instance",
-            one["project"],
-            one["name"],
-            one["expanded_devices"]["root"]["pool"],
-            one["location"],
+            instance["project"],
+            instance["name"],
+            instance["expanded_devices"]["root"]["pool"],
+            instance["location"],
             snapshots={
-                entry["name"]: Snapshot(None, _disks(entry["expanded_devices"])) for entry in one["snapshots"] or ()
+                entry["name"]: Snapshot(None, _disks(entry["expanded_devices"]))
+                for entry in instance["snapshots"] or ()
             },
             is_running=state == "Running",
-            is_down=state == "Stopped" and bool(one.get("failure")),
-            stack=one.get("stack", ""),
-            aliases=frozenset(filter(None, (device.get(ALIASES) for device in one["expanded_devices"].values()))),
-            disks=_disks(one["expanded_devices"]),
-            read_only=frozenset(name for name, device in one["expanded_devices"].items() if device.get("readonly")),
-            config=one["expanded_config"],
-            has_profile=PROFILE in one["profiles"],
+            is_down=state == "Stopped" and bool(instance.get("failure")),
+            stack=instance.get("stack", ""),
+            aliases=frozenset(filter(None, (device.get(ALIASES) for device in instance["expanded_devices"].values()))),
+            disks=_disks(instance["expanded_devices"]),
+            read_only=frozenset(
+                name for name, device in instance["expanded_devices"].items() if device.get("readonly")
+            ),
+            config=instance["expanded_config"],
+            has_profile=PROFILE in instance["profiles"],
         )
 
 
 def _volumes(api: Daemon) -> Iterable[Item]:
     volumes: dict[tuple[str, ...], Item] = {}
-    for one in call(api, "GET", "/1.0/storage-volumes/custom?recursion=1&all-projects=true"):
-        name, _, snapshot = one["name"].partition("/")
-        key = (one["project"], name, one["pool"], one["location"])
+    for listed_volume in call(api, "GET", "/1.0/storage-volumes/custom?recursion=1&all-projects=true"):
+        name, _, snapshot = listed_volume["name"].partition("/")
+        key = (listed_volume["project"], name, listed_volume["pool"], listed_volume["location"])
         volume = volumes.setdefault(key, Item("volume", *key))
         if snapshot:
             volume.snapshots[snapshot] = Snapshot()
         else:
-            volume.config = one["config"]
-            volume.flavor = "block" if one["content_type"] == "block" else ""
+            volume.config = listed_volume["config"]
+            volume.flavor = "block" if listed_volume["content_type"] == "block" else ""
     return volumes.values()
 
 
 def _trash(api: Daemon) -> Iterator[Item]:
-    for one in call(api, "GET", "/1.0/trash?recursion=1&all-projects=true"):
-        snapshots = {str(number): Snapshot() for number in range(one["snapshots"])}
-        place = (one["project"], one["name"], one["pool"], one["location"])
-        yield Item(one["type"], *place, None, snapshots, is_trashed=True, entry=one["id"])
+    for entry in call(api, "GET", "/1.0/trash?recursion=1&all-projects=true"):
+        snapshots = {str(number): Snapshot() for number in range(entry["snapshots"])}
+        place = (entry["project"], entry["name"], entry["pool"], entry["location"])
+        yield Item(entry["type"], *place, None, snapshots, is_trashed=True, entry=entry["id"])
 
 
 def residue(site: Site) -> set[str]:

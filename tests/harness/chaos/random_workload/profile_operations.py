@@ -15,16 +15,16 @@ def _path(project: str) -> str:
     return f"/1.0/profiles/{PROFILE}?project={project}"
 
 
-def _profile_change(one: Item, has_profile: bool) -> Operation:
+def _profile_change(instance: Item, has_profile: bool) -> Operation:
     body = {"profiles": ["default", PROFILE] if has_profile else ["default"]}
-    text = f"set the profiles of {one.label} to {','.join(body['profiles'])}"
-    return Operation(text, request("PATCH", url(one), body), members=[one.member], is_alone=True)
+    text = f"set the profiles of {instance.label} to {','.join(body['profiles'])}"
+    return Operation(text, request("PATCH", url(instance), body), members=[instance.member], is_alone=True)
 
 
 def toggle_profile(g: Generator) -> Operation:
     """Add the profile to an instance, or take it away. On another member, its disk has no volume or a namesake."""
-    one = g.instance()
-    return _profile_change(one, not one.has_profile)
+    instance = g.instance()
+    return _profile_change(instance, not instance.has_profile)
 
 
 def _disk_change(project: str, volume: Item | None) -> Operation:
@@ -36,9 +36,11 @@ def _disk_change(project: str, volume: Item | None) -> Operation:
         return edit(api, _path(project), lambda body: body.update(devices=devices))
 
     def effect(model: Model) -> None:
-        for one in (one for one in model.items if one.project == project and one.has_profile):
-            one.disks.pop(PROFILE_DISK, None)
-            one.disks |= {PROFILE_DISK: disk} if disk else {}
+        for instance in (
+            candidate for candidate in model.items if candidate.project == project and candidate.has_profile
+        ):
+            instance.disks.pop(PROFILE_DISK, None)
+            instance.disks |= {PROFILE_DISK: disk} if disk else {}
 
     text = f"give the profile of {project} " + (f"the disk {volume.label}" if volume else "no disk")
     # A member that cannot update one of its instances reports an error, but the profile has changed.
@@ -46,36 +48,36 @@ def _disk_change(project: str, volume: Item | None) -> Operation:
 
 
 def change_profile_disk(g: Generator) -> Operation:
-    one = g.instance(lambda one: one.has_profile)
-    if PROFILE_DISK in one.disks and g.chance(0.7):
-        return _disk_change(one.project, None)
-    place = (one.project, one.member, "")
+    instance = g.instance(lambda candidate: candidate.has_profile)
+    if PROFILE_DISK in instance.disks and g.chance(0.7):
+        return _disk_change(instance.project, None)
+    place = (instance.project, instance.member, "")
     volume = g.one_of(item for item in g.model.live("volume") if (item.project, item.member, item.flavor) == place)
     g.about.append(volume.name)
-    return _disk_change(one.project, volume)
+    return _disk_change(instance.project, volume)
 
 
 def attach_through_profile(g: Generator) -> Operation:
     """Create a volume beside an instance, make it the profile's disk, and add the profile to the instance."""
-    one = g.instance(lambda one: PROFILE_DISK not in one.disks or g.model.missing_disks(one))
-    new = g.new("volume", one.project, one.pool, one.member)
+    instance = g.instance(lambda candidate: PROFILE_DISK not in candidate.disks or g.model.missing_disks(candidate))
+    new = g.new("volume", instance.project, instance.pool, instance.member)
 
     def run(api: Daemon) -> Any:
         call(api, "POST", collection(new), {"name": new.name, "config": {"size": SIZE}})
-        _disk_change(one.project, new).run(api)
-        return _profile_change(one, True).run(api)
+        _disk_change(instance.project, new).run(api)
+        return _profile_change(instance, True).run(api)
 
     created = [lambda model: model.add(new)]
-    text = f"create {new.label} and attach it to {one.name} through the profile"
-    return Operation(text, run, created, created, members=[one.member], is_alone=True)
+    text = f"create {new.label} and attach it to {instance.name} through the profile"
+    return Operation(text, run, created, created, members=[instance.member], is_alone=True)
 
 
 def change_profile_protection(g: Generator) -> Operation:
-    one = g.instance(lambda one: one.has_profile)
+    instance = g.instance(lambda candidate: candidate.has_profile)
     config = PROTECTION if g.chance(0.6) else dict.fromkeys(PROTECTION, "")
-    run = request("PATCH", _path(one.project), {"config": config})
+    run = request("PATCH", _path(instance.project), {"config": config})
     return Operation(
-        f"set cluster.failover={config['cluster.failover']} in the profile of {one.project}", run, members=MEMBERS
+        f"set cluster.failover={config['cluster.failover']} in the profile of {instance.project}", run, members=MEMBERS
     )
 
 

@@ -60,8 +60,10 @@ class RealSite(Site):
     def kernel_objects(self) -> set[str]:
         network = f"/1.0/networks/{NETWORK}"
         found = {f"{member.name} {line}" for member in self.members.values() for line in _kernel_objects(member)}
-        found |= {f"lease {one}" for one in call(self.api, "GET", f"{network}/leases") if one["type"] != "gateway"}
-        return found | {f"network used by {one}" for one in call(self.api, "GET", network)["used_by"]}
+        found |= {
+            f"lease {lease}" for lease in call(self.api, "GET", f"{network}/leases") if lease["type"] != "gateway"
+        }
+        return found | {f"network used by {user}" for user in call(self.api, "GET", network)["used_by"]}
 
     def container_residue(self, names: Iterable[str]) -> set[str]:
         return {line for name in names for member in self.members.values() for line in host_resources(member, name)}
@@ -122,7 +124,9 @@ class RealWorkload(Workload):
         second = self._generator.choose(self._weights, first.about, beside=first) if is_paired else None
         group = [first, second] if second else [first]
         kills = self._rng.random() < self._options.kills * (0.2 if first.kind == "write" else 1)
-        return self._step(group, partial(self._perform, group, kills and all(one.can_be_killed for one in group)))
+        return self._step(
+            group, partial(self._perform, group, kills and all(operation.can_be_killed for operation in group))
+        )
 
     def _perform(self, group: Sequence[Operation], kills: bool) -> Disturbance:
         first = group[0]
@@ -156,8 +160,8 @@ class RealWorkload(Workload):
         if kills:
             victim.wait_ready(120)
             return Disturbance.INTERRUPTION
-        for one in (one for one in group if not one.error):
-            self._durations[one.kind] += (one.ended - one.began - self._durations[one.kind]) / 2
+        for succeeded in (sent for sent in group if not sent.error):
+            self._durations[succeeded.kind] += (succeeded.ended - succeeded.began - self._durations[succeeded.kind]) / 2
         return Disturbance.NONE
 
 

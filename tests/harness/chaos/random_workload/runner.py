@@ -215,7 +215,7 @@ class Workload(ABC):
     def _end_round(self, is_known: bool) -> bool:
         """Restore what can be restored if the model still holds, and delete everything. Return whether that worked."""
         if is_known and not self._has_failed:
-            all(self._step([one], partial(self._send_alone, one)) for one in self._read_back())
+            all(self._step([operation], partial(self._send_alone, operation)) for operation in self._read_back())
         is_empty = self._has_failed or self._empty()
         self._trace([str(self._report)])
         return is_empty
@@ -244,15 +244,15 @@ class Workload(ABC):
 
     def _damage(self) -> None:
         """Change a pool behind the model's back, to show that the checks notice."""
-        for one in self._model.live("instance"):
-            top = volume_path(self._site, one)
+        for instance in self._model.live("instance"):
+            top = volume_path(self._site, instance)
             if self._sabotage == "leak":
                 (top.parents[1] / "custom-snapshots/leaked").mkdir(parents=True)
-            elif one.markers:
-                (top / f"rootfs{ROOT_MARKERS}" / min(one.markers)).write_text("damaged")
+            elif instance.markers:
+                (top / f"rootfs{ROOT_MARKERS}" / min(instance.markers)).write_text("damaged")
             else:
                 continue
-            self._trace([f"sabotage: {self._sabotage} at {one.label}"])
+            self._trace([f"sabotage: {self._sabotage} at {instance.label}"])
             self._sabotage = ""
             return
 
@@ -345,13 +345,13 @@ class Workload(ABC):
             obstacles.clear()
             try:
                 members = call(api, "GET", "/1.0/cluster/members?recursion=1")
-                obstacles.extend(one["server_name"] for one in members if one["status"] == "Offline")
+                obstacles.extend(member["server_name"] for member in members if member["status"] == "Offline")
                 running = call(api, "GET", "/1.0/operations?all-projects=true&recursion=1").get("running", ())
                 # The operations of other classes wait for a peer, and scheduled backups begin at any time.
-                tasks = (one["description"] for one in running if one["class"] == "task")
+                tasks = (operation["description"] for operation in running if operation["class"] == "task")
                 obstacles.extend(task for task in tasks if not task.startswith("Backing up"))
                 protected = call(api, "GET", "/1.0/cluster/failover")
-                obstacles.extend(one for one in protected if one["status"] == "Failing over")
+                obstacles.extend(instance for instance in protected if instance["status"] == "Failing over")
                 listed = Model([] if obstacles else list_items(api))
                 for item in listed.items:
                     if not item.is_trashed and not listed.missing_disks(item):
@@ -437,7 +437,9 @@ class Workload(ABC):
     def _record_backups(self, group: Sequence[Operation], models: Sequence[Model]) -> None:
         """Note the new backups, and check that all that were acknowledged are still good."""
         backups = self._generator.backups
-        listed = {one["id"]: one for one in call(self._site.api, "GET", f"{BACKUPS}?recursion=1&all-projects=true")}
+        listed = {
+            backup["id"]: backup for backup in call(self._site.api, "GET", f"{BACKUPS}?recursion=1&all-projects=true")
+        }
         for id in list(backups):
             if listed.get(id, {}).get("status") != "Good":
                 self._fault("lost data", f"backup {backups.pop(id).id} is {listed.get(id, 'not listed')}")
@@ -450,7 +452,7 @@ class Workload(ABC):
                     backups[id] = backup
                 elif len(group) == 1 or not backup:
                     self._fault("lost data", f"backup {id} is {listed.get(id, 'not listed')}")
-        self._scheduled_backups |= {id for id, one in listed.items() if id not in backups and one["project"]}
+        self._scheduled_backups |= {id for id, backup in listed.items() if id not in backups and backup["project"]}
         self._report.counts["scheduled or unacknowledged backups"] = len(self._scheduled_backups)
 
     def _adopt(self, models: Sequence[Model]) -> None:
@@ -463,8 +465,8 @@ class Workload(ABC):
                 self._fault("half restored", str(item))
         if split := split_stacks(model):
             self._fault(SPLIT_STACK, *split)
-        for one in model.live("instance"):
-            self._containers.add(qualified_name(one.project, one.name))
+        for instance in model.live("instance"):
+            self._containers.add(qualified_name(instance.project, instance.name))
         self._generator.model = model
 
     def _new_log(self, member: str) -> bytes:
@@ -498,17 +500,17 @@ class Workload(ABC):
             return operation
 
         yield required(cluster_operations.limit_change(self._site, Limits(1000, 1000)))
-        for one in self._model.live("instance"):
-            if one.is_running:
-                yield required(instance_operations.change_state(one, "stop", True))
+        for instance in self._model.live("instance"):
+            if instance.is_running:
+                yield required(instance_operations.change_state(instance, "stop", True))
         for id in [item.id for item in self._model.trash()]:
             entry = self._model.by_id(id)
             if entry and entry.is_trashed:
                 yield required(storage_operations.trash_restore(self._model, entry, next(names)))
-        for one in self._model.live("volume"):
-            for name in one.snapshots:
-                yield required(storage_operations.snapshot_restore(one, name))
-        for backup in [one for one in generator.backups.values() if not one.is_group]:
+        for instance in self._model.live("volume"):
+            for name in instance.snapshots:
+                yield required(storage_operations.snapshot_restore(instance, name))
+        for backup in [candidate for candidate in generator.backups.values() if not candidate.is_group]:
             project = "default" if backup_operations.lacks_size(backup) else backup.contents[0][0].project
             yield required(backup_operations.copy_restore(generator, backup, project, next(names)))
 

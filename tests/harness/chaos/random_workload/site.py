@@ -164,7 +164,7 @@ class Site(ABC):
         devices = {"root": {"type": "disk", "path": "/", "pool": FAST, "size": SIZE}, **self.network_devices}
         profile = {"devices": devices, "config": {"boot.host_shutdown_timeout": "5"}}
         self.api.put(f"/1.0/profiles/default?project={name}", profile)
-        if PROFILE not in [one["name"] for one in self.api.get(f"/1.0/profiles?recursion=1&project={name}")]:
+        if PROFILE not in [profile["name"] for profile in self.api.get(f"/1.0/profiles?recursion=1&project={name}")]:
             self.api.post(f"/1.0/profiles?project={name}", {"name": PROFILE})
         self.log_in(name)
 

@@ -31,30 +31,34 @@ def create_volume(g: Generator) -> Operation:
 
 def write_block(g: Generator) -> Operation:
     """Add a marker to a block volume, on the host because a container cannot attach it."""
-    one = g.volume(lambda one: one.flavor)
+    volume = g.volume(lambda candidate: candidate.flavor)
     name = f"m{g.number()}"
 
     def run(_api: Daemon) -> None:
-        with open(volume_path(g.site, one) / "root.img", "r+b") as disk:
-            disk.write(" ".join(one.markers | {name}).encode().ljust(BLOCK_SIZE, b"\0"))
+        with open(volume_path(g.site, volume) / "root.img", "r+b") as disk:
+            disk.write(" ".join(volume.markers | {name}).encode().ljust(BLOCK_SIZE, b"\0"))
 
     def effect(model: Model) -> None:
-        model.find(one).data = one.markers | {name}
+        model.find(volume).data = volume.markers | {name}
 
-    return Operation(f"write {name} to {one.label}", run, [effect], is_alone=True, can_be_killed=False)
+    return Operation(f"write {name} to {volume.label}", run, [effect], is_alone=True, can_be_killed=False)
 
 
 def move_volume(g: Generator) -> Operation:
     """Rename a volume, or move it to another pool, project or member. Only in the first two cases can disks follow."""
     way = g.one_of(["name", "pool", "project", "member", "member"])
     disks_follow = way in ("name", "pool")
-    one = g.volume(g.is_idle if disks_follow or g.chance(0.1) else g.is_unused)
-    places = {"pool": other(POOLS, one.pool), "project": other(PROJECTS, one.project), "member": g.member(one.member)}
-    new = one.copy()
+    volume = g.volume(g.is_idle if disks_follow or g.chance(0.1) else g.is_unused)
+    places = {
+        "pool": other(POOLS, volume.pool),
+        "project": other(PROJECTS, volume.project),
+        "member": g.member(volume.member),
+    }
+    new = volume.copy()
     setattr(new, way, g.name("volume") if way == "name" else places[way])
 
     def moved(model: Model) -> None:
-        now = model.find(one)
+        now = model.find(volume)
         need(not model.namesake(new) and (disks_follow or not model.users(now)))
         for user in model.users(now):
             for device, disk in user.disks.items():
@@ -67,77 +71,77 @@ def move_volume(g: Generator) -> Operation:
     if way in ("pool", "project"):
         body[way] = places[way]
     elif way == "member":
-        body["source"] = {"location": one.member}
+        body["source"] = {"location": volume.member}
     return Operation(
-        f"move {one.label} to {new.label}",
-        request("POST", url(one, target=new.member), body),
+        f"move {volume.label} to {new.label}",
+        request("POST", url(volume, target=new.member), body),
         [moved],
-        members=[one.member, new.member],
+        members=[volume.member, new.member],
         borrows=1,
     )
 
 
 def copy_volume(g: Generator) -> Operation:
     """Copy a volume, or refresh another one from it."""
-    one = g.volume()
-    alike = (peer for peer in g.model.live("volume") if (peer.project, peer.flavor) == (one.project, one.flavor))
-    peers = [peer for peer in alike if peer is not one and g.is_idle(peer)]
+    volume = g.volume()
+    alike = (peer for peer in g.model.live("volume") if (peer.project, peer.flavor) == (volume.project, volume.flavor))
+    peers = [peer for peer in alike if peer is not volume and g.is_idle(peer)]
     refreshes = bool(peers) and g.chance(0.5)
     if refreshes:
         new = replace(g.one_of(peers), id=g.number())
         g.about.append(new.name)
     else:
-        new = g.new("volume", one.project, g.pool(), g.member(), one.flavor)
+        new = g.new("volume", volume.project, g.pool(), g.member(), volume.flavor)
 
     def effect(model: Model) -> None:
-        now = model.find(one)
+        now = model.find(volume)
         target = (refreshes and model.namesake(new)) or model.add(new)
         target.data = now.data
         target.snapshots = dict(now.snapshots)
 
-    source = {"type": "copy", "name": one.name, "pool": one.pool, "location": one.member, "refresh": refreshes}
+    source = {"type": "copy", "name": volume.name, "pool": volume.pool, "location": volume.member, "refresh": refreshes}
     return Operation(
-        f"{'refresh' if refreshes else 'copy'} {one.label} into {new.label}",
+        f"{'refresh' if refreshes else 'copy'} {volume.label} into {new.label}",
         request("POST", collection(new), {"name": new.name, "source": source}),
         [effect],
-        members=[one.member, new.member],
+        members=[volume.member, new.member],
     )
 
 
 def snapshot(g: Generator) -> Operation:
-    one = g.item(lambda one: len(one.snapshots) < 3)
+    item = g.item(lambda candidate: len(candidate.snapshots) < 3)
     name = f"s{g.number()}"
     expires = g.chance(0.1)
 
     def run(api: Daemon) -> Any:
         expiry = (datetime.now(UTC) + timedelta(seconds=2)).isoformat() if expires else _NEVER
-        return call(api, "POST", url(one, "/snapshots"), {"name": name, "expires_at": expiry})
+        return call(api, "POST", url(item, "/snapshots"), {"name": name, "expires_at": expiry})
 
     return Operation(
-        f"snapshot {one.label} {name}{' that expires' if expires else ''}",
+        f"snapshot {item.label} {name}{' that expires' if expires else ''}",
         run,
-        [nothing if expires else lambda model: model.find(one).take_snapshot(name)],
-        members=[one.member],
+        [nothing if expires else lambda model: model.find(item).take_snapshot(name)],
+        members=[item.member],
         is_alone=expires,
     )
 
 
 def schedule_snapshots(g: Generator) -> Operation:
     """Turn on or off snapshots that come and expire every few seconds."""
-    one = g.item()
+    item = g.item()
     config = {
-        "snapshots.schedule": "" if one.config.get("snapshots.schedule") else OFTEN,
+        "snapshots.schedule": "" if item.config.get("snapshots.schedule") else OFTEN,
         "snapshots.pattern": f"{SCHEDULED}%d",
         "snapshots.expiry": "8S",
     }
-    return configure(one, config | ({"snapshots.schedule.stopped": "true"} if one.kind == "instance" else {}))
+    return configure(item, config | ({"snapshots.schedule.stopped": "true"} if item.kind == "instance" else {}))
 
 
-def snapshot_restore(one: Item, name: str) -> Operation:
+def snapshot_restore(item: Item, name: str) -> Operation:
     """Return the operation that restores a snapshot."""
 
     def restored(model: Model) -> Item:
-        now = model.find(one)
+        now = model.find(item)
         saved = need(now.snapshots.get(name))
         now.data = saved.data
         now.disks = dict(saved.disks)
@@ -148,57 +152,57 @@ def snapshot_restore(one: Item, name: str) -> Operation:
         need(now.disks and now.is_running)
         now.is_running = False
 
-    run = request("PUT", url(one), {"restore": name})
-    return Operation(f"restore {one.label} {name}", run, [restored], [not_started], members=[one.member])
+    run = request("PUT", url(item), {"restore": name})
+    return Operation(f"restore {item.label} {name}", run, [restored], [not_started], members=[item.member])
 
 
 def restore_snapshot(g: Generator) -> Operation:
-    one = g.item(lambda one: one.snapshots and (one.kind == "instance" or g.is_idle(one)))
-    return snapshot_restore(one, g.one_of(one.snapshots))
+    item = g.item(lambda candidate: candidate.snapshots and (candidate.kind == "instance" or g.is_idle(candidate)))
+    return snapshot_restore(item, g.one_of(item.snapshots))
 
 
 def delete_snapshot(g: Generator) -> Operation:
-    one = g.item(lambda one: one.snapshots)
-    name = g.one_of(one.snapshots)
+    item = g.item(lambda candidate: candidate.snapshots)
+    name = g.one_of(item.snapshots)
     return Operation(
-        f"delete {one.label} {name}",
-        request("DELETE", url(one, f"/snapshots/{name}")),
-        [lambda model: need(model.find(one).snapshots.pop(name, None))],
-        members=[one.member],
+        f"delete {item.label} {name}",
+        request("DELETE", url(item, f"/snapshots/{name}")),
+        [lambda model: need(model.find(item).snapshots.pop(name, None))],
+        members=[item.member],
     )
 
 
 def rename_snapshot(g: Generator) -> Operation:
-    one = g.item(lambda one: one.snapshots)
-    name = g.one_of(one.snapshots)
+    item = g.item(lambda candidate: candidate.snapshots)
+    name = g.one_of(item.snapshots)
     new = f"s{g.number()}"
 
     def effect(model: Model) -> None:
-        snapshots = model.find(one).snapshots
+        snapshots = model.find(item).snapshots
         snapshots[new] = need(snapshots.pop(name, None))
 
-    run = request("POST", url(one, f"/snapshots/{name}"), {"name": new})
-    return Operation(f"rename {one.label} {name} to {new}", run, [effect], members=[one.member])
+    run = request("POST", url(item, f"/snapshots/{name}"), {"name": new})
+    return Operation(f"rename {item.label} {name} to {new}", run, [effect], members=[item.member])
 
 
 def delete(g: Generator) -> Operation:
-    one = g.item(lambda one: not one.is_running and g.is_unused(one))
+    item = g.item(lambda candidate: not candidate.is_running and g.is_unused(candidate))
 
     def effect(model: Model, find_moved: bool) -> None:
-        now = need(model.by_id(one.id)) if find_moved else model.find(one)
+        now = need(model.by_id(item.id)) if find_moved else model.find(item)
         need(not now.is_trashed and not model.users(now))
         model.put_into_trash(now)
 
     # A request that has waited for a move may delete the object in its new place.
     effects = [partial(effect, find_moved=find_moved) for find_moved in (False, True)]
-    return Operation(f"delete {one.label}", request("DELETE", url(one)), effects, members=[one.member])
+    return Operation(f"delete {item.label}", request("DELETE", url(item)), effects, members=[item.member])
 
 
 def _entry(model: Model, entry: Item) -> Item:
-    return need(next((one for one in model.trash() if one.entry == entry.entry), None))
+    return need(next((candidate for candidate in model.trash() if candidate.entry == entry.entry), None))
 
 
-def trash_restore(model: Model, one: Item, name: str) -> Operation:
+def trash_restore(model: Model, trashed: Item, name: str) -> Operation:
     """Return the operation that restores a trash entry under a name. An instance brings back its volumes too."""
 
     def bring_back(model: Model, item: Item, name: str) -> None:
@@ -212,48 +216,54 @@ def trash_restore(model: Model, one: Item, name: str) -> Operation:
         for volume in volumes:
             bring_back(model, need(model.by_id(volume.id)), volume.name)
         if is_whole:
-            bring_back(model, _entry(model, one), name)
+            bring_back(model, _entry(model, trashed), name)
 
     def with_new_id(model: Model, volumes: Sequence[Item]) -> None:
         """An entry gets a new ID before it is restored as a copy, and keeps that ID if the restore fails."""
         effect(model, volumes, is_whole=False)
-        _entry(model, one).entry = ""
+        _entry(model, trashed).entry = ""
 
     def run(member: Daemon) -> Any:
-        path = f"/1.0/trash/{one.entry}?project={one.project}"
+        path = f"/1.0/trash/{trashed.entry}?project={trashed.project}"
         try:
             return request("POST", path, {"name": name})(member)
         except ApiError as error:
             if not _UNUSABLE_DISK.search(str(error)):
                 raise
-        return request("POST", path, {"name": name, "without_devices": [*one.disks]})(member)
+        return request("POST", path, {"name": name, "without_devices": [*trashed.disks]})(member)
 
-    beside = ("volume", one.project, one.member)
+    beside = ("volume", trashed.project, trashed.member)
     # A simultaneous request may put a further volume into the trash first.
     near = [item for item in model.items if (item.kind, item.project, item.member) == beside]
-    choices = [chosen for size in range(len(one.disks) + 1) for chosen in itertools.combinations(near, size)]
+    choices = [chosen for size in range(len(trashed.disks) + 1) for chosen in itertools.combinations(near, size)]
     operation = Operation(
-        f"undelete {one.label} as {name}",
+        f"undelete {trashed.label} as {name}",
         run,
         [partial(effect, volumes=chosen, is_whole=True) for chosen in choices],
         failed=[partial(effect, volumes=chosen, is_whole=False) for chosen in choices if chosen]
-        + [partial(with_new_id, volumes=chosen) for chosen in choices if one.kind == "instance" and name != one.name],
-        members=[one.member],
+        + [
+            partial(with_new_id, volumes=chosen)
+            for chosen in choices
+            if trashed.kind == "instance" and name != trashed.name
+        ],
+        members=[trashed.member],
     )
     return operation
 
 
 def undelete(g: Generator) -> Operation:
-    one = g.pick(g.model.trash())
-    g.require(len(g.model.live(one.kind)) < MOST + 2)
-    return trash_restore(g.model, one, g.name(one.kind) if g.chance(0.4) else one.name)
+    item = g.pick(g.model.trash())
+    g.require(len(g.model.live(item.kind)) < MOST + 2)
+    return trash_restore(g.model, item, g.name(item.kind) if g.chance(0.4) else item.name)
 
 
 def purge(g: Generator) -> Operation:
-    one = g.pick(g.model.trash())
+    item = g.pick(g.model.trash())
     g.require(len(g.model.trash()) > MOST // 2 or g.chance(0.2))
-    run = request("DELETE", f"/1.0/trash/{one.entry}?project={one.project}")
-    return Operation(f"purge {one.label}", run, [lambda model: model.remove(_entry(model, one))], members=[one.member])
+    run = request("DELETE", f"/1.0/trash/{item.entry}?project={item.project}")
+    return Operation(
+        f"purge {item.label}", run, [lambda model: model.remove(_entry(model, item))], members=[item.member]
+    )
 
 
 WEIGHTS: dict[Builder, float] = {

@@ -47,7 +47,11 @@ def passing_records() -> set[str]:
     view = max(views, key=lambda view: view.state.index)
     found = {f"the handover of {id}" for id, handover in _records(view, HANDOVERS) if not handover.error}
     found |= {f"the old data of {record.name} ({id})" for id, record in _records(view, DIVERGENCES)}
-    found |= {f"{one.name} is {one.phase}" for _id, one in view.all(MEMBERS) if one.phase in ("joining", "leaving")}
+    found |= {
+        f"{member.name} is {member.phase}"
+        for _id, member in view.all(MEMBERS)
+        if member.phase in ("joining", "leaving")
+    }
     for table in _TABLES_WITH_PHASES.values():
         passing = ((id, record) for id, record in _records(view, table) if record.phase != "created")
         found |= {f"{id} in {table.name} is {record.phase}" for id, record in passing}
@@ -58,7 +62,7 @@ def can_fail_over(model: Model, instance: Item) -> bool:
     """Return whether the manual promises that an instance is protected, once its replica is complete."""
     service = model.service(instance)
     instances = [item for item in service if item.kind == "instance"]
-    is_complete = all(one.is_protected and not model.missing_disks(one) for one in instances)
+    is_complete = all(instance.is_protected and not model.missing_disks(instance) for instance in instances)
     names = Counter((volume.project, volume.pool, volume.name) for volume in model.live("volume"))
     has_namesake = any(names[item.project, item.pool, item.name] > 1 for item in service)  # It may be on the standby.
     return is_complete and not has_namesake and all(item.pool == FAST for item in service)
@@ -66,13 +70,17 @@ def can_fail_over(model: Model, instance: Item) -> bool:
 
 def unsettled(model: Model, statuses: list[Status]) -> list[str]:
     """Describe how the hosts or the status of protection differ from a cluster that has settled."""
-    running = {(host.name, name): one for host in hosts.values() for name, one in host.containers.items()}
-    expected = {(one.member, qualified_name(one.project, one.name)) for one in model.live("instance") if one.is_running}
+    running = {(host.name, name): container for host in hosts.values() for name, container in host.containers.items()}
+    expected = {
+        (instance.member, qualified_name(instance.project, instance.name))
+        for instance in model.live("instance")
+        if instance.is_running
+    }
     problems = [f"{name} runs on {member}, but the API denies it" for member, name in running.keys() - expected]
     problems += [f"{name} does not run on {member}, but the API says so" for member, name in expected - running.keys()]
-    problems += [f"{name} is frozen on {member}" for (member, name), one in running.items() if one.frozen]
+    problems += [f"{name} is frozen on {member}" for (member, name), container in running.items() if container.frozen]
     by_name = {(status["project"], status["name"]): status for status in statuses}
-    for instance in (one for one in model.live("instance") if one.is_protected):
+    for instance in (candidate for candidate in model.live("instance") if candidate.is_protected):
         problems += _protection_problems(model, instance, by_name.get((instance.project, instance.name)))
     return sorted(problems)
 

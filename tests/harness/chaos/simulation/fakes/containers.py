@@ -231,7 +231,7 @@ class _Driver:
             mounts["/"] = os.open(rootfs, os.O_RDONLY)
             container = Container(self._host, instance, self.cgroup_name(instance.id, name), mounts)
             live = _Handle(
-                container, instance, paths, {device: AttachedDevice(one, []) for device, one in disks.items()}
+                container, instance, paths, {device: AttachedDevice(disk, []) for device, disk in disks.items()}
             )
             self._live[instance.id] = live
             live.save_attached_devices()

@@ -64,7 +64,9 @@ async def _commit_between_points(store: Store, change: Transaction, *arguments: 
     outcome = await _commit(store, change, *arguments)
     tables = ", ".join(sorted({write.table for write in change.writes}))
     world.note(current_host().name, f"commit: {change.request} ({tables}): {type(outcome).__name__}")
-    is_passing = any(rules.is_in_passing_phase(store.view(), one.table, one.group, one.name) for one in change.writes)
+    is_passing = any(
+        rules.is_in_passing_phase(store.view(), write.table, write.group, write.name) for write in change.writes
+    )
     await breakpoints.reach(breakpoints.IN_PASSING_PHASE if is_passing else breakpoints.AFTER_COMMIT, change.request)
     return outcome
 
