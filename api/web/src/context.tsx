@@ -59,14 +59,14 @@ export function useTargets(): string[] {
   const { isClustered, mayTarget } = useScope();
   const members = useApi<Member[]>(isClustered && mayTarget ? urls.members.expanded : null).data ?? [];
   return members
-    .filter((one) => one.status === "Online" && !one.roles.includes("witness"))
-    .map((one) => one.server_name);
+    .filter((member) => member.status === "Online" && !member.roles.includes("witness"))
+    .map((member) => member.server_name);
 }
 
 /** Return the project's `trash.retention`, "" if its trash is off, or undefined if the user may not read the server's. */
 export function useRetention(): string | undefined {
   const { isAdmin, project } = useScope();
-  const own = useApi<Named[]>(urls.projects.expanded).data?.find((one) => one.name === project)?.config;
+  const own = useApi<Named[]>(urls.projects.expanded).data?.find((listed) => listed.name === project)?.config;
   const server = useApi<Server>(urls.server.root).data?.config;
   const value = own?.["trash.retention"] ?? server?.["trash.retention"] ?? (isAdmin ? "" : undefined);
   return value && (/[1-9]/.test(value) ? value : "");

@@ -1,12 +1,13 @@
-/** What the UI makes of the findings of the health checks: a summary, a link and a remedy. */
+/** Present the findings of the health checks: their summary, the link to their object, and their remedy. */
 
 import type { ClusterStatus, Finding, Incident } from "./api/types";
 import * as format from "./format";
 
 /** Identifies a finding over time, so that its open dialog outlasts the next check. */
-export const keyOf = (one: Finding) => [one.type, one.subject || one.message, ...one.members].join(" ");
+export const keyOf = (finding: Finding) =>
+  [finding.type, finding.subject || finding.message, ...finding.members].join(" ");
 
-/** Return the colour that findings deserve together. */
+/** Return the colour for a group of findings, which is that of the worst unacknowledged finding. */
 export function toneOf(findings: Finding[]) {
   const impacts = findings.filter((finding) => !finding.is_acknowledged).map((finding) => finding.impact);
   return impacts.includes("down") ? "bad" : impacts.includes("risk") ? "warn" : "info";
@@ -69,7 +70,7 @@ export function adviceOf(status: ClusterStatus, isClustered: boolean): string {
   ].join(" ");
 }
 
-/** Return how soon to read the status again. No event tells that a slow member has answered, or that a lease ended. */
+/** Return the seconds until the status is read again. Some changes cause no event, such as a slow member's answer. */
 export function secondsUntilCheck(status?: ClusterStatus): number {
   const phases = (status?.incidents ?? []).map((incident) => incident.phase);
   if (!status || Object.keys(status.unchecked).length || phases.includes("failing_over")) return 3;

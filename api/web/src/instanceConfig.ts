@@ -70,11 +70,14 @@ export const memberOf = ({ location }: { location: string }) => (location === "n
 
 /** Return the custom volumes of a name. Each member can have one. */
 export const namesakes = (volumes: Volume[], pool: string, name: string) =>
-  volumes.filter((one) => one.type === "custom" && one.pool === pool && one.name === name);
+  volumes.filter((volume) => volume.type === "custom" && volume.pool === pool && volume.name === name);
 
 export const isOn = (volume: Volume, member: string) => !member || ["", member].includes(memberOf(volume));
 
-/** A row of a form. Without a `name`, the volume is named after its instance and path. "" is the root disk's `pool`. */
+/**
+ * A volume's row in a form. Without a `name`, the volume is named after its instance and path. An empty `pool` means
+ * the pool of the root disk.
+ */
 export interface VolumeRow {
   path: string;
   name: string;
@@ -90,8 +93,11 @@ export interface Attachment {
   create?: { name: string; content_type: string; config: Config };
 }
 
-/** What decides how a row becomes a volume. `pool` is the root disk's, and `member` is "" until it is chosen. */
-export interface Site {
+/**
+ * The instance that gets the volumes of a form, and the `volumes` that exist already. `pool` is the pool of its root
+ * disk, and `member` is "" until a member is chosen.
+ */
+export interface VolumeContext {
   instance: string;
   workload: Workload;
   pool: string;
@@ -99,27 +105,28 @@ export interface Site {
   volumes: Volume[];
 }
 
-/** Return the name for a row that has none. It is unused, so that no old data is attached unasked. */
-export function defaultVolumeName({ path }: VolumeRow, { instance, volumes }: Site): string {
-  const taken = volumes.map((one) => one.name);
+/** Return the name for a volume that the user has not named. The name is unused, so no old data gets attached. */
+export function defaultVolumeName({ path }: VolumeRow, { instance, volumes }: VolumeContext): string {
+  const taken = volumes.map((volume) => volume.name);
   return freeName(plainName(`${instance}-${plainName(path) || "disk"}`), taken);
 }
 
 /** Return the attachments for rows, or throw an error that says what to correct. */
-export function attachmentsOf(rows: VolumeRow[], site: Site): Attachment[] {
+export function attachmentsOf(rows: VolumeRow[], context: VolumeContext): Attachment[] {
   const result: Attachment[] = [];
   for (const row of rows) {
     const path = row.path.trim();
-    const pool = row.pool || site.pool;
-    const taken = result.map((one) => one.name);
-    const name = row.name.trim() || freeName(defaultVolumeName(row, site), taken);
-    if ((path || site.workload !== "vm") && !/^\/+[^/]/.test(path))
+    const pool = row.pool || context.pool;
+    const taken = result.map((attachment) => attachment.name);
+    const name = row.name.trim() || freeName(defaultVolumeName(row, context), taken);
+    if ((path || context.workload !== "vm") && !/^\/+[^/]/.test(path))
       throw new Error(`Cannot mount a volume at "${path}". Use a path such as /data`);
     if (!pool) throw new Error(`Choose a storage pool for the volume ${name}`);
-    const existing = namesakes(site.volumes, pool, name);
-    if (existing.length && !existing.some((one) => isOn(one, site.member)))
-      throw new Error(`The volume ${name} is on ${existing[0].location}, not on ${site.member}. Use another name`);
-    const isNew = !existing.length && !result.some((one) => one.pool === pool && one.name === name);
+    const existing = namesakes(context.volumes, pool, name);
+    if (existing.length && !existing.some((volume) => isOn(volume, context.member)))
+      throw new Error(`The volume ${name} is on ${existing[0].location}, not on ${context.member}. Use another name`);
+    const isNew =
+      !existing.length && !result.some((attachment) => attachment.pool === pool && attachment.name === name);
     const config: Config = row.size ? { size: row.size } : {};
     const create = isNew ? { name, content_type: path ? "filesystem" : "block", config } : undefined;
     result.push({ pool, name, device: { type: "disk", pool, source: name, ...(path && { path }) }, create });
@@ -127,7 +134,7 @@ export function attachmentsOf(rows: VolumeRow[], site: Site): Attachment[] {
   return result;
 }
 
-/** A published port or range. Without a `host` port, it is the same. Without an `address`, all are used. */
+/** A published port or range. `host` defaults to the same port, and an empty `address` means all addresses. */
 export interface PortRow {
   port: string;
   host: string;
@@ -148,7 +155,7 @@ export function portDevice(row: PortRow, workload: Workload): Config {
   const host = row.host.trim() || port;
   const address = row.address.trim() || "0.0.0.0";
   if (countPorts(port) !== countPorts(host))
-    throw new Error(`Cannot publish ${port} on ${host}. Give both the same number of ports`);
+    throw new Error(`Cannot publish ${port} on ${host}. Both ranges need the same number of ports`);
   // The wildcard stands for the instance's own address. Many applications trust a client from 127.0.0.1.
   const inside = workload === "container" ? "127.0.0.1" : "0.0.0.0";
   return {
@@ -167,7 +174,7 @@ export function portRow({ listen = "", connect = "", bind = "host" }: Config): P
   return { protocol: outer[1], address: outer[2] === "0.0.0.0" ? "" : outer[2], host: outer[3], port: inner[3] };
 }
 
-/** Give names to new disks and proxies, or throw an error if one takes the place of another or of a `present` one. */
+/** Name the new disk and proxy devices. Throw an error if a path or port is used twice, also by a `present` device. */
 export function named(added: Config[], present: Devices): Devices {
   const result: Devices = {};
   const placeOf = (device: Config) => device.listen ?? device.path;
@@ -175,7 +182,7 @@ export function named(added: Config[], present: Devices): Devices {
     const all = { ...present, ...result };
     const place = placeOf(device);
     if (place && Object.values(all).some((other) => placeOf(other) === place))
-      throw new Error(`${place} is used twice. Change one of them`);
+      throw new Error(`${place} is used twice. Use each port and each path only once`);
     const wanted = plainName(device.listen?.replace(/:.*:/, "-") ?? device.source.slice(-24)) || "disk";
     result[freeName(wanted, Object.keys(all))] = device;
   }
@@ -207,7 +214,7 @@ export function variableKeys(rows: VariableRow[], workload: Workload, old: Confi
   for (const row of rows) {
     const name = row.name.trim();
     if (!/^[^=\s'"\\]+$/.test(name)) throw new Error(`"${name}" is not the name of a variable`);
-    if (seen.has(name)) throw new Error(`The variable ${name} is given twice. Remove one`);
+    if (seen.has(name)) throw new Error(`The variable ${name} is given twice. Remove one of the two rows`);
     seen.add(name);
     if (row.value) keys[VARIABLE + name] = row.value;
     else if (workload === "application") keys[EMPTY_VARIABLES] = `${keys[EMPTY_VARIABLES] ?? ""} ${name}`.trim();
@@ -220,8 +227,11 @@ export function variableKeys(rows: VariableRow[], workload: Workload, old: Confi
 export function mainDevices(devices: Devices): Record<"root" | "nic", [string, Config]> {
   const all = Object.entries(devices).sort(([a], [b]) => a.localeCompare(b));
   return {
-    root: all.find(([, one]) => one.type === "disk" && one.path === "/") ?? ["root", { type: "disk", path: "/" }],
-    nic: all.find(([, one]) => one.type === "nic") ?? ["eth0", {}],
+    root: all.find(([, device]) => device.type === "disk" && device.path === "/") ?? [
+      "root",
+      { type: "disk", path: "/" },
+    ],
+    nic: all.find(([, device]) => device.type === "nic") ?? ["eth0", {}],
   };
 }
 

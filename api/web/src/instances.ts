@@ -1,4 +1,4 @@
-/** What follows from the record of an instance. */
+/** Facts that are derived from an instance's record in the API. */
 
 import type { Image, Instance } from "./api/types";
 import { isTrue } from "./rights";

@@ -33,13 +33,13 @@ const row = (path: string, name = "", size = "") => ({ path, name, size, pool: "
 
 function plan(fields: Partial<Draft>, source = image, workload: Workload = "container") {
   const draft = { ...BLANK, name: "web", ...fields };
-  const site = { instance: "web", workload, pool: draft.pool || "slow", member: draft.target, volumes: [old] };
-  return planOf(draft, source, site, { root: disk, lan });
+  const context = { instance: "web", workload, pool: draft.pool || "slow", member: draft.target, volumes: [old] };
+  return planOf(draft, source, context, { root: disk, lan });
 }
 
 test("an existing volume decides the member, and a new one follows it", () => {
   const { devices, later, volumes } = plan({ volumes: [row("/a", "old"), row("/b")] });
-  expect([Object.keys(devices), Object.keys(later), volumes.map((one) => one.name)]).toEqual([
+  expect([Object.keys(devices), Object.keys(later), volumes.map((volume) => volume.name)]).toEqual([
     ["old"],
     ["web-b"],
     ["web-b"],

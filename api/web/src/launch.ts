@@ -13,7 +13,7 @@ export type Source =
   | { kind: "disk" | "export"; file?: File }
   | { kind: "backup"; id: string; of: string };
 
-/** The fields of the form. An empty one leaves the choice to the profiles or the cluster. */
+/** The fields of the launch form. For an empty field, the profiles or the cluster decide. */
 export const BLANK = {
   name: "",
   target: "",
@@ -104,7 +104,7 @@ function configOf(draft: Draft, source: Source, workload: settings.Workload, inh
     ...(hasCloudInit && sshKeys(draft.sshUser.trim() || "root", draft.sshKeys)),
     ...(hasCloudInit && { "cloud-init.user-data": draft.userData }),
     ...supervisionKeys(draft.supervision, inherited),
-    // Only with this key may it attach the volume of a protected instance.
+    // Only an instance with this key may attach the volume of a protected instance.
     [FAILOVER]: draft.protect ? "true" : "",
   });
 }
@@ -118,41 +118,41 @@ function configOf(draft: Draft, source: Source, workload: settings.Workload, inh
 export function planOf(
   draft: Draft,
   source: Source,
-  site: settings.Site,
+  context: settings.VolumeContext,
   inherited: Devices,
   inheritedKeys: Config = {},
 ): Plan {
   const { name, target, pool, profiles, start } = draft;
-  const isVm = site.workload === "vm";
+  const isVm = context.workload === "vm";
   const [rootName] = settings.mainDevices(inherited).root;
   const bare = { size: "", config: {}, devices: {}, volumes: [], later: {}, protect: false, last: {} };
   const plan: Plan = { name, source, isVm, target, pool, rootName, profiles, start, ...bare };
   if (isComplete(source)) return plan;
 
-  const attachments = settings.attachmentsOf(draft.volumes, site);
-  const disks = attachments.map((one) => one.device);
-  const volumes = attachments.filter((one) => one.create);
+  const attachments = settings.attachmentsOf(draft.volumes, context);
+  const disks = attachments.map((attachment) => attachment.device);
+  const volumes = attachments.filter((attachment) => attachment.create);
   if (source.kind === "iso") {
     const { file, volume } = source;
-    const taken = [...site.volumes, ...volumes].map((one) => one.name);
+    const taken = [...context.volumes, ...volumes].map((volume) => volume.name);
     const fresh = settings.freeName(settings.plainName(file?.name ?? "") || "installer", taken);
-    const iso = volume ?? { pool: site.pool, name: fresh };
-    const copies = settings.namesakes(site.volumes, iso.pool, iso.name);
-    if (volume && !copies.some((one) => settings.isOn(one, site.member)))
+    const iso = volume ?? { pool: context.pool, name: fresh };
+    const copies = settings.namesakes(context.volumes, iso.pool, iso.name);
+    if (volume && !copies.some((copy) => settings.isOn(copy, context.member)))
       throw new Error(`${volume.name} is on ${volume.location}. Choose that member, or upload the file again`);
     if (file && !volume) plan.upload = { file, pool: iso.pool, name: iso.name };
     disks.push({ type: "disk", pool: iso.pool, source: iso.name, "boot.priority": "10" });
   }
-  const ports = draft.ports.map((row) => settings.portDevice(row, site.workload));
+  const ports = draft.ports.map((row) => settings.portDevice(row, context.workload));
   const address = isVm && ports.length ? draft.address.trim() : "";
   const own = overrides(inherited, pool, draft.size, draft.network, address);
   const added = Object.entries(settings.named([...disks, ...ports], { ...inherited, ...own }));
   const isNew = ([, device]: [string, Config]) =>
-    [...volumes, plan.upload].some((one) => one && one.pool === device.pool && one.name === device.source);
+    [...volumes, plan.upload].some((volume) => volume && volume.pool === device.pool && volume.name === device.source);
   return {
     ...plan,
     size: draft.size,
-    config: configOf(draft, source, site.workload, inheritedKeys),
+    config: configOf(draft, source, context.workload, inheritedKeys),
     devices: { ...own, ...Object.fromEntries(added.filter((entry) => !isNew(entry))) },
     volumes,
     later: Object.fromEntries(added.filter(isNew)),

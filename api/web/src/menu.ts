@@ -36,7 +36,7 @@ const AUDIENCE: Record<string, (rights: Rights) => boolean> = {
 };
 export const mayOpen = (rights: Rights, path: string) => (AUDIENCE[path.split("/")[0]] ?? forAdmins)(rights);
 
-export interface Entry {
+export interface MenuEntry {
   title: string;
   /** The first segment of the page's path. */
   section: string;
@@ -64,7 +64,7 @@ const GROUPS: [LucideIcon, Record<string, string>][] = [
   [KeyRound, { access: "Access", projects: "Projects", certificates: "Certificates" }],
   [Settings, { settings: "Settings", notifications: "Notifications" }],
 ];
-/** The entries for the pages that have none of their own. */
+/** For each page that is not in the menu, the menu entry that is highlighted instead. */
 const PARENTS = new Map(
   Object.entries({ launch: "instances", stacks: "instances", identities: "access", groups: "access" }),
 );
@@ -72,7 +72,7 @@ const PARENTS = new Map(
 export const entryOf = (section: string) => PARENTS.get(section) ?? section;
 
 /** Return the groups of the pages that the user may open. None is empty. */
-export function menuOf(rights: Rights, isClustered: boolean): Entry[][] {
+export function menuOf(rights: Rights, isClustered: boolean): MenuEntry[][] {
   return GROUPS.map(([icon, group]) =>
     Object.entries(group)
       .filter(([section]) => mayOpen(rights, section) && (isClustered || section !== "placement-groups"))

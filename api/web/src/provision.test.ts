@@ -55,7 +55,7 @@ test.each([
     { name: "eth1", type: "physical", addresses: [] },
     { name: "br0", type: "bridge", addresses: [] },
   ];
-  expect(usableInterfaces(type, all).map((one) => one.name)).toEqual(names);
+  expect(usableInterfaces(type, all).map((link) => link.name)).toEqual(names);
 });
 
 test.each([

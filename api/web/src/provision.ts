@@ -39,7 +39,7 @@ export function preallocation(driver: Pick<StorageDriver, "preallocates">, place
 
 /** Return the interfaces for a type of network. A bridge or an instance would take the host's addresses away. */
 export function usableInterfaces(type: string, all: FreeInterface[]): FreeInterface[] {
-  return type === "macvlan" ? all : all.filter((one) => !one.addresses.length && one.type !== "bridge");
+  return type === "macvlan" ? all : all.filter((link) => !link.addresses.length && link.type !== "bridge");
 }
 
 export interface Addressing {
@@ -60,14 +60,14 @@ export function addressConfig({ ipv4, hasIpv6, hasNat }: Addressing): Config {
 
 /** Return the addresses at which other members may reach a server. The one that the browser uses comes first. */
 export function memberAddresses(listening: string[], host: string): string[] {
-  const usable = listening.filter((one) => !/^(127\.|\[::1?\]|\[fe80|0\.0\.0\.0|:)/.test(one));
-  return [...usable.filter((one) => one === host), ...usable.filter((one) => one !== host)];
+  const usable = listening.filter((address) => !/^(127\.|\[::1?\]|\[fe80|0\.0\.0\.0|:)/.test(address));
+  return [...usable.filter((address) => address === host), ...usable.filter((address) => address !== host)];
 }
 
 /** Say what the removal of a member leaves of the quorum, given the number of members before it. */
 export function remainingRedundancy(members: number): string {
   if (members > 3) return "";
   return members === 3
-    ? "Two members remain. Failover needs three, and so does a quorum that outlasts the loss of any one."
+    ? "Two members remain. Failover needs three members. With two, the loss of one member can also cost the quorum."
     : "One member remains.";
 }

@@ -27,7 +27,7 @@ function own<T>(map: Record<string, T> | undefined, name: string): T | undefined
 /** Return functions that test an entitlement, by default in the `selected` project. */
 export function rightsOf(access: Access, projects: Named[], selected: string) {
   const has = (granted: string[] | undefined, entitlement: string) => access.admin || !!granted?.includes(entitlement);
-  const onServer = (...entitlements: string[]) => entitlements.every((one) => has(access.server, one));
+  const onServer = (...entitlements: string[]) => entitlements.every((entitlement) => has(access.server, entitlement));
   const onProject = (entitlement: string, project = selected) => has(own(access.projects, project), entitlement);
 
   /** The name "*" stands for all instances of the project. */
@@ -37,7 +37,8 @@ export function rightsOf(access: Access, projects: Named[], selected: string) {
   };
 
   const isOn = (key: string, project: string) => isTrue(setting(key, project));
-  const setting = (key: string, project: string) => projects.find((one) => one.name === project)?.config[key] ?? "";
+  const setting = (key: string, project: string) =>
+    projects.find((listed) => listed.name === project)?.config[key] ?? "";
   const ownerOf = (kind: Kind, project = selected) =>
     !FEATURES[kind] || isOn(`features.${FEATURES[kind]}`, project) ? project : "default";
 

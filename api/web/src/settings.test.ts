@@ -16,5 +16,5 @@ test.each([
   ["user", ["user.site"], ["Other: user.site"]],
 ])("%j with %j set finds %j", (search, set, found) => {
   const groups = groupsOf(KEYS, set, search);
-  expect(groups.map(({ title, settings }) => `${title}: ${settings.map((one) => one.name)}`)).toEqual(found);
+  expect(groups.map(({ title, settings }) => `${title}: ${settings.map((setting) => setting.name)}`)).toEqual(found);
 });

@@ -42,7 +42,9 @@ export function groupsOf(keys: Record<string, KeyHelp>, set: string[], search: s
     title,
     manual,
     settings: settings
-      .filter(({ name }) => GROUPS.find(([, one]) => one.test(name))![1] === pattern)
-      .filter((one) => words.every((word) => `${title} ${one.name} ${one.description}`.toLowerCase().includes(word))),
+      .filter(({ name }) => GROUPS.find(([, matcher]) => matcher.test(name))![1] === pattern)
+      .filter((setting) =>
+        words.every((word) => `${title} ${setting.name} ${setting.description}`.toLowerCase().includes(word)),
+      ),
   })).filter((group) => group.settings.length);
 }

@@ -1,4 +1,4 @@
-/** Tell one stay on a page from the next. */
+/** Count page visits, so that a page can tell whether the user has navigated away and come back. */
 
 let place = "";
 let count = 0;

@@ -157,7 +157,7 @@ def test_launch_form_searches_and_configures(ui: Ui, member: Daemon, site: Https
     ui.see("10.93.0.")
     ui.choose("Delete")
     ui.page.get_by_role("dialog").get_by_role("button").last.click()
-    ui.see("It is locked against deletion")
+    ui.see("The instance is locked against deletion")
     instance = member.get("/1.0/instances/web")
     member.patch("/1.0/instances/web", {"config": {"security.protection.delete": "false"}})
     assert instance["status"] == "Running"

@@ -304,7 +304,7 @@ def test_machines_from_an_iso_and_a_disk(ui: Ui, cluster: Cluster, tmp_path: Pat
     ui.field("File").set_input_files(tmp_path / "old.qcow2")
     ui.field("Start it").uncheck()
     ui.button("Launch").click()
-    ui.see("Its data has arrived, and is kept")
+    ui.see("The instance's data has arrived, and is kept")
     ui.fill({"CPUs": "2"})
     ui.requests.clear()
     launch(ui, "v3")

@@ -1,4 +1,4 @@
-/** Tell the server that a person is using this login. Requests alone do not keep it from ending as idle. */
+/** Tell the server that a person is using this login. API requests alone do not prevent the idle timeout. */
 
 import { currentSecret, isReportDue } from "./session";
 
@@ -9,7 +9,7 @@ const BUSY_MS = 30_000;
 export async function reportActivity(): Promise<void> {
   if (!isReportDue()) return;
   const headers = { Authorization: `Bearer ${await currentSecret()}` };
-  // The page's other requests show it if the server is gone or the login has ended.
+  // Errors can be ignored here: the page's other requests report a lost server or an ended login.
   await fetch("/1.0/logins/current/activity", { method: "POST", headers }).catch(() => undefined);
 }
 
@@ -22,7 +22,7 @@ export function watchInput(): () => void {
   return () => stop.abort();
 }
 
-/** Count the time for which a person waits for their own upload or task as activity. */
+/** Report activity while a person waits for their own upload or task, so that the login does not time out. */
 export async function whileWaiting<T>(work: Promise<T>): Promise<T> {
   const timer = setInterval(() => void reportActivity(), BUSY_MS);
   try {

@@ -18,7 +18,7 @@ export class ApiError extends Error {
 export function path(parts: TemplateStringsArray, ...values: string[]): string {
   return parts.reduce((result, part, index) => {
     const value = values[index - 1];
-    // Browsers resolve these, even when they are percent-encoded.
+    // Browsers resolve "." and ".." in a path, even when they are percent-encoded.
     if (value === "" || value === "." || value === "..") throw new ApiError(`"${value}" is not a valid name`, 400);
     return result + encodeURIComponent(value) + part;
   });

@@ -8,7 +8,7 @@ import * as urls from "./urls";
 
 export const cache = new QueryClient({
   queryCache: new QueryCache({
-    // The login may have expired, which GET /1.0 then tells.
+    // The login may have expired. Reading GET /1.0 again reveals that.
     onError: (error, entry) =>
       void (hasStatus(error, 403) && entry.queryKey[0] !== urls.server.root && refresh("/1.0?")),
   }),
@@ -93,10 +93,10 @@ const AFFECTED: Record<string, string[]> = {
   "offsite-": urls.OF_OFFSITE_BACKUPS,
   "warning-": [urls.server.healthChecks],
 };
-/** The events after which the health checks may find something else. Each reading makes all members run them. */
+/** The events that may change the result of the health checks. Reading the result runs the checks on all members. */
 const CHANGES_HEALTH =
   /^(instance-(started|stopped|shutdown|restarted|recovered|(un)?healthy|failed-over|deleted)$|cluster-|offsite-)/;
-/** Events that change nothing. Some are caused by reading, which would otherwise never end. */
+/** Events that change nothing. A read can cause such an event, so reading again because of it would loop forever. */
 const READS = /-(retrieved|exec|console)$/;
 const BATCH_MS = 250;
 const pending = new Set<string>();
@@ -186,7 +186,10 @@ export function useEventStream(access: Access): void {
   useEffect(() => followEvents(), [access]);
 }
 
-/** The server repeats its health event every three seconds. After a power cut, no connection is closed. */
+/**
+ * How long the stream may be silent. The server sends a health event every three seconds, and a server that loses power
+ * does not close its connections.
+ */
 const MAX_SILENCE_MS = 10_000;
 
 /** Follow the event stream, and reconnect whenever it ends or falls silent, until the returned function is called. */

@@ -8,7 +8,7 @@ import * as urls from "./urls";
 const PENDING = "lxd-node.pending-login";
 const BROWSER = "lxd-node.browser";
 
-/** Leave for the identity provider. What only this tab knows keeps anyone else from finishing the login, or forcing one. */
+/** Go to the identity provider to log in. A secret in this tab keeps others from finishing or forcing the login. */
 export async function beginSingleSignOn(): Promise<void> {
   const { url, ...pending } = await start<{ url: string; state: string; verifier: string }>("POST", urls.oidc.login);
   sessionStorage.setItem(PENDING, JSON.stringify({ ...pending, page: location.pathname + location.search }));
@@ -44,7 +44,7 @@ export interface Pending {
   replace?: () => Promise<void>;
 }
 
-/** Take the step of a login that the address asks for. It is in the fragment, which browsers send to no server. */
+/** Carry out the login step that the URL's fragment asks for. Browsers never send the fragment to a server. */
 export async function continueLogin(): Promise<Pending> {
   const fragment = new URLSearchParams(location.hash.slice(1));
   if (!["login", "sso", "state", "invitation"].some((name) => fragment.has(name))) return {};

@@ -21,8 +21,8 @@ async function until(isDone: () => Promise<boolean>): Promise<void> {
 
 async function isHealthy(instance: Instance): Promise<boolean> {
   const { status, health } = await readState(instance);
-  if (status === "Stopped") throw new Error("It has stopped before it became healthy. See its logs");
-  if (health?.status === "unhealthy") throw new Error("It is unhealthy. See its logs");
+  if (status === "Stopped") throw new Error("The service stopped before it became healthy. See its logs");
+  if (health?.status === "unhealthy") throw new Error("The service is unhealthy. See its logs");
   return !health || health.status === "healthy";
 }
 

@@ -54,8 +54,8 @@ export async function removeDevices(instance: Identity, names: string[]): Promis
 async function discard(url: string, type: string, { name, project }: Identity): Promise<void> {
   const entries = async () =>
     (await get<TrashEntry[]>(query(urls.trash.expanded, { project }))).data
-      .filter((one) => one.type === type && one.name === name)
-      .map((one) => one.id);
+      .filter((entry) => entry.type === type && entry.name === name)
+      .map((entry) => entry.id);
   const earlier = await entries();
   await call("DELETE", url);
   for (const id of await entries())
@@ -90,7 +90,7 @@ async function upload(url: string, project: string, file: File, headers: Config,
   await wait(request.response.metadata.id, project);
 }
 
-/** How a launch talks to its form. */
+/** The callbacks and state through which a launch reports to its form. */
 export interface Job {
   project: string;
   /** The instance exists already, because an earlier attempt has imported it. */
@@ -139,7 +139,7 @@ async function createInstance(plan: Plan, { project, report, approve }: Job): Pr
   }
 }
 
-/** Carry out a plan. After a failure, only what `job.onKept` was told about is left. */
+/** Carry out a launch plan. After a failure, everything is undone except what was reported to `job.onKept`. */
 export async function launch(plan: Plan, job: Job): Promise<void> {
   const identity = { name: plan.name, project: job.project };
   const isImport = plan.source.kind === "disk" || isComplete(plan.source);

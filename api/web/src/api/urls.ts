@@ -4,9 +4,9 @@ import { path } from "./client";
 
 /** Return the URLs of a collection. Each of `parts` becomes a function for that path below an object. */
 function collection<Part extends string = never>(all: string, ...parts: Part[]) {
-  const one = (name: string) => all + path`/${name}`;
-  const below = Object.fromEntries(parts.map((part) => [part, (name: string) => `${one(name)}/${part}`]));
-  return { all, expanded: `${all}?recursion=1`, one, ...(below as Record<Part, typeof one>) };
+  const urlOf = (name: string) => all + path`/${name}`;
+  const below = Object.fromEntries(parts.map((part) => [part, (name: string) => `${urlOf(name)}/${part}`]));
+  return { all, expanded: `${all}?recursion=1`, one: urlOf, ...(below as Record<Part, typeof urlOf>) };
 }
 
 export const server = {

@@ -49,7 +49,7 @@ export function MemberCard({ member, subtitle, children }: Props) {
   );
 }
 
-/** The present load of a member. A member that does not respond has no meters, because old ones would reassure. */
+/** The current load of a member. An unresponsive member shows no meters, because stale values would look healthy. */
 export function MemberMeters({ member }: { member: Member }) {
   const isOnline = useMemberStatus()(member) !== "Offline";
   const { data, error } = useApi<MemberState>(isOnline ? urls.members.state(member.server_name) : null, USAGE_SECONDS);

@@ -86,7 +86,7 @@ export function PowerActions(props: Props) {
   const remove = async (instance: Instance) => {
     // The server would refuse only after the instance has been killed.
     if (isTrue(instance.expanded_config["security.protection.delete"]))
-      throw new Error("It is locked against deletion. On its page, remove the lock under Protection first");
+      throw new Error("The instance is locked against deletion. First remove the lock on its page, under Protection");
     const needsStop = isActive(instance) || isRestarting(instance);
     if (needsStop) await change(instance, "stop", true);
     if (!(needsStop && instance.ephemeral)) await call("DELETE", api(urls.instances.one(instance.name)));

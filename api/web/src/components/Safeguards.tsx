@@ -21,7 +21,7 @@ export function Safeguards() {
   );
   const kind = questions.at(0)?.kind;
   if (!kind) return null;
-  // One answer does for all requests that wait for it.
+  // A single answer applies to all requests that are waiting for it.
   const answer = (isConfirmed: boolean) =>
     questions.filter((question) => question.kind === kind).forEach((question) => question.answer(isConfirmed));
   const close = () => {
@@ -40,8 +40,8 @@ export function Safeguards() {
       >
         <Notice kind="warn">After this change, no person can log in as an administrator.</Notice>
         <p>
-          To undo it, someone has to run <code>lxd-node ui</code> on a member, or use a certificate with full access. It
-          is safer to make another person an administrator first.
+          To get administrator access back, someone has to run <code>lxd-node ui</code> on a member, or use a
+          certificate with full access. It is safer to make another person an administrator first.
         </p>
       </FormDialog>
     );
@@ -52,7 +52,10 @@ export function Safeguards() {
   };
   return (
     <FormDialog key={kind} label="Confirm" title="Confirm that it is you" run={confirm} onClose={close}>
-      <p>This change gives lasting access, so it needs a fresh code. You are not asked again for five minutes.</p>
+      <p>
+        This change gives lasting access, so it needs a fresh code from your second factor. You are not asked again for
+        five minutes.
+      </p>
       <Input label="Code" help="From your authenticator app, or a recovery code" required {...CODE} />
     </FormDialog>
   );

@@ -60,11 +60,11 @@ const details = (...parts: (string | undefined)[]) => parts.filter(Boolean).join
 /** Return the lists that the user may read, and whether they leave out some objects of other projects. */
 function useSources(): [Source[], boolean] {
   const scope = useScope();
-  const names = useApi<Named[]>(urls.projects.expanded).data?.map((one) => one.name) ?? [];
+  const names = useApi<Named[]>(urls.projects.expanded).data?.map((project) => project.name) ?? [];
   const isPartial = names.length > MAX_PROJECTS;
   const source = <T,>(kind: string, url: string, hit: (row: T) => Omit<Hit, "kind"> | false): Source => ({
     url,
-    hits: (rows: T[]) => rows.flatMap((row) => hit(row) || []).map((one) => ({ kind, ...one })),
+    hits: (rows: T[]) => rows.flatMap((row) => hit(row) || []).map((found) => ({ kind, ...found })),
   });
   const named = (section: string, project?: string) => (row: Named) => ({
     name: row.name,
@@ -73,10 +73,10 @@ function useSources(): [Source[], boolean] {
   });
   /** Objects that a project shares with the default one are listed once. */
   const projectsWith = (kind: Kind) => {
-    const visible = (isPartial ? [scope.project] : names).filter((one) => scope.may("view", kind, one));
-    const shared = visible.filter((one) => one === "default" || scope.rightsIn(one).inherits(kind));
+    const visible = (isPartial ? [scope.project] : names).filter((name) => scope.may("view", kind, name));
+    const shared = visible.filter((name) => name === "default" || scope.rightsIn(name).inherits(kind));
     const chosen = shared.includes(scope.project) ? scope.project : shared[0];
-    return visible.filter((one) => one === chosen || !shared.includes(one));
+    return visible.filter((name) => name === chosen || !shared.includes(name));
   };
   const perProject = <T,>(
     title: string,
@@ -159,7 +159,7 @@ function useSources(): [Source[], boolean] {
       : []),
     ...Object.entries(ofServer)
       .filter(([section]) => (section === "cluster" ? scope.onServer("can_view_resources") : mayOpen(scope, section)))
-      .map(([, one]) => one),
+      .map(([, source]) => source),
   ];
   return [sources, isPartial];
 }
@@ -171,13 +171,13 @@ function Finder({ close }: { close: () => void }) {
   const [search, setSearch] = useState("");
   const [wanted, select] = useState(0);
   const [sources, isPartial] = useSources();
-  const results = useApis<never[]>(sources.map((one) => one.url));
+  const results = useApis<never[]>(sources.map((source) => source.url));
   const settings = groupsOf(useKeys("server"), [], "").flatMap((group) => group.settings);
   const all: Hit[] = [
     ...menuOf(scope, scope.isClustered)
       .flat()
       .map(({ title, section }) => ({ kind: "Page", name: title, to: scope.link(`/${section}`) })),
-    ...sources.flatMap((one, index) => one.hits(results[index].data ?? [])),
+    ...sources.flatMap((source, index) => source.hits(results[index].data ?? [])),
     ...(scope.isAdmin ? settings : []).map(({ name, description }) => ({
       kind: "Setting",
       name,
@@ -207,7 +207,7 @@ function Finder({ close }: { close: () => void }) {
     results.some(({ data, error }) => !data && !error) ? "Searching…" : !hits.length && "Nothing found.",
     search && found.length > hits.length && `${found.length - hits.length} more. Add a word to narrow the search.`,
     results.some(({ error }) => error) && "Some lists could not be read.",
-    isPartial && "Of the other projects, only the instances are searched.",
+    isPartial && "In other projects, only instances are searched.",
   ];
   return (
     <>

@@ -52,7 +52,7 @@ function MoveStack({ services }: { services: Instance[] }) {
       done={`Moved stack ${stack}`}
       run={({ text }) => call("POST", query(urls.instances.one(name), { project, target: text("target") }), body)}
     >
-      <p>The data is copied while the services run. They are then stopped, and start on the other member.</p>
+      <p>The data is copied while the services run. The services are then stopped, and started on the other member.</p>
       <Select label="To member" name="target" options={targets} />
     </DialogAction>
   );

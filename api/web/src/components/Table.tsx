@@ -46,7 +46,7 @@ const collator = new Intl.Collator(undefined, { numeric: true });
 export function Table<T>(props: Props<T>) {
   const { label, rows, columns, id, empty, searchable, keywords, actions, bulk, nest } = props;
   const [linked, setLinked] = useParameter("search");
-  // The URL changes later than the input must.
+  // The input has its own state, because the URL is updated too late for smooth typing.
   const [search, setSearch] = useState(searchable ? linked : "");
   const [order, setOrder] = useState({ column: searchable ? 0 : -1, sign: 1 });
   const [wantedPage, setPage] = useState(0);

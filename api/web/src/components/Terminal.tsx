@@ -34,7 +34,7 @@ function connect(parent: HTMLElement, project: string, name: string, kind: Kind,
   });
   const observer = new ResizeObserver(() => element.isConnected && fit.fit());
   observer.observe(element);
-  const disconnect = () => sockets.forEach((one) => one.close());
+  const disconnect = () => sockets.forEach((socket) => socket.close());
   const session: Session = {
     project,
     name,
@@ -44,7 +44,7 @@ function connect(parent: HTMLElement, project: string, name: string, kind: Kind,
       if (isOver) return;
       isOver = true;
       observer.disconnect();
-      sockets.forEach((one) => one.readyState === WebSocket.OPEN && one.close());
+      sockets.forEach((socket) => socket.readyState === WebSocket.OPEN && socket.close());
       terminal.dispose();
       element.remove();
     },

@@ -37,16 +37,16 @@ export function UsageCharts({
   const choice = (
     <select aria-label="Period" value={isLive ? "live" : period} onChange={(event) => choose(event.target.value)}>
       {live && <option value="live">Live</option>}
-      {["hour", "day", "week"].map((one) => (
-        <option key={one} value={one}>
-          Last {one}
+      {["hour", "day", "week"].map((name) => (
+        <option key={name} value={name}>
+          Last {name}
         </option>
       ))}
     </select>
   );
   const empty = (
     <Empty title={`Nothing was recorded in the last ${period}`}>
-      The first figures appear a few minutes after a start.
+      The first figures appear a few minutes after the start.
     </Empty>
   );
   return (

@@ -29,12 +29,12 @@ function subscribe(listener: () => void): () => void {
   return () => listeners.delete(listener);
 }
 
-const dismiss = (id: number) => setToasts(toasts.filter((one) => one.id !== id));
+const dismiss = (id: number) => setToasts(toasts.filter((toast) => toast.id !== id));
 
 /** Report an outcome. A warning or failure stays until it is dismissed. */
 export function notify(kind: Toast["kind"], text: string): void {
   const id = ++lastId;
-  setToasts([...toasts.filter((one) => one.text !== text).slice(-3), { id, kind, text }]);
+  setToasts([...toasts.filter((toast) => toast.text !== text).slice(-3), { id, kind, text }]);
   if (kind === "good") setTimeout(() => dismiss(id), 4000);
 }
 
@@ -113,7 +113,9 @@ interface DialogProps extends ActionProps {
   title: string;
   /** The label of the button that confirms. By default, it is `label`. */
   submit?: string;
-  /** Sends the request. If `result` is given, it then shows what this returned, unless that gives nothing. */
+  /**
+   * Sends the request. If `result` is given, the dialog then shows what `result` renders for the response, if anything.
+   */
   run: (values: Values) => Promise<unknown>;
   result?: (value: never, close: () => void) => ReactNode;
   children: ReactNode;

@@ -22,7 +22,7 @@ export function useKeys(entity: string): Record<string, KeyHelp> {
 
 function describe(keys: Record<string, KeyHelp>, name: string): KeyHelp {
   const matches = ([start, end]: string[]) => end !== undefined && name.startsWith(start) && name.endsWith(end);
-  const pattern = Object.hasOwn(keys, name) ? name : Object.keys(keys).find((one) => matches(one.split("*")));
+  const pattern = Object.hasOwn(keys, name) ? name : Object.keys(keys).find((key) => matches(key.split("*")));
   return pattern ? keys[pattern] : {};
 }
 

@@ -30,11 +30,11 @@ function subscribe(listener: () => void): () => void {
 export const useShells = () => useSyncExternalStore(subscribe, () => shells);
 export const keepShell = (session: Session) => setShells([...shells, session]);
 export const findShell = (project: string, name: string) =>
-  shells.find((one) => one.project === project && one.name === name);
+  shells.find((shell) => shell.project === project && shell.name === name);
 
 /** Forget a session that has ended. Its last output stays for as long as it is shown. */
 export function endSession(session: Session, reason: string): void {
-  setShells(shells.filter((one) => one !== session));
+  setShells(shells.filter((shell) => shell !== session));
   if (session.view) session.view.setEnded(reason);
   else session.close();
 }

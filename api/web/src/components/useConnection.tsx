@@ -3,7 +3,10 @@ import { Notice, Tooltip } from "./basics";
 
 export const ENDED = "The session has ended.";
 
-/** Track the end of a session. Its `notice` has the text of `setEnded`, and buttons that begin a new `attempt`. */
+/**
+ * Track the end of a terminal or console session. `notice` shows the text that was passed to `setEnded`, with buttons
+ * that reconnect by starting a new `attempt`.
+ */
 export function useConnection(isExclusive: boolean) {
   const [attempt, setAttempt] = useState({ force: false });
   const [ended, setEnded] = useState("");

@@ -20,10 +20,10 @@ const FEW_RECOVERY_CODES = 3;
 /** Why someone has no password here, by authentication method. */
 const WITHOUT_PASSWORD: Record<string, string> = {
   oidc: "You log in with single sign-on. Change your password and second factor at your identity provider.",
-  tls: "You are known by a client certificate, so you have no password here. An administrator can replace or remove the certificate.",
+  tls: "You are identified by a client certificate, so you have no password here. An administrator can replace or remove the certificate.",
 };
 const WITH_LINK =
-  "You have logged in with a link, so you have no password here. To get one, invite yourself under Access.";
+  "You have logged in with a link, so you have no password here. To get a password, invite yourself under Access.";
 
 export function Account() {
   const loaded = useApi<CurrentIdentity>(urls.identities.current);
@@ -156,7 +156,7 @@ function Credentials({ user }: { user: CurrentIdentity }) {
           icon={LifeBuoy}
           title="Recovery codes"
           state={[left > FEW_RECOVERY_CODES ? "good" : "warn", left ? `${left} left` : "None"]}
-          text="If you lose your phone, each recovery code works once in the place of a code from the app."
+          text="If you lose your phone, each recovery code works once instead of a code from the app."
         >
           <DialogAction
             label="Create codes"

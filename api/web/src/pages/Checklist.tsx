@@ -15,13 +15,13 @@ import { CreateChannel } from "./notifications";
 import { CreatePool } from "./storage";
 
 const HIDDEN = "lxd-node.checklist-hidden";
-/** The fewest members of which one may fail. */
+/** The smallest cluster that survives the failure of a member. */
 const REDUNDANT = 3;
 
 interface Step {
   title: string;
   why: string;
-  /** Undefined while that is not known. */
+  /** Whether the step is done, or undefined until its data has loaded. */
   isDone?: boolean;
   button: ReactNode;
 }
@@ -38,13 +38,13 @@ function useSteps(instances: Instance[]): Step[] {
     {
       title: "Storage",
       why: "Instances and volumes keep their files in a pool.",
-      isDone: pools?.some((one) => one.status === "Created"),
+      isDone: pools?.some((pool) => pool.status === "Created"),
       button: <CreatePool />,
     },
     {
       title: "Network",
-      why: "It gives instances their addresses.",
-      isDone: networks?.some((one) => one.managed && one.status === "Created"),
+      why: "A network gives instances their addresses.",
+      isDone: networks?.some((network) => network.managed && network.status === "Created"),
       button: <CreateNetwork />,
     },
     {
@@ -59,26 +59,26 @@ function useSteps(instances: Instance[]): Step[] {
     },
     {
       title: "Three members",
-      why: "The cluster then keeps working when one fails.",
+      why: "The cluster then keeps working when a member fails.",
       isDone: members && members.length >= REDUNDANT,
       button: isClustered ? <AddMember /> : <EnableClustering />,
     },
     {
       title: "Backup target",
-      why: "Backups elsewhere outlast the loss of all members.",
+      why: "Off-site backups survive the loss of all members.",
       isDone: targets && targets.length > 0,
       button: <AddBackupTarget />,
     },
     {
       title: "Notifications",
-      why: "Hear of problems by email or in a chat.",
+      why: "Get notified of problems by email or in a chat.",
       isDone: channels && channels.length > 0,
       button: <CreateChannel />,
     },
     {
       title: "Your team",
       why: "Each person gets a login and a role.",
-      isDone: identities?.some((one) => one.authentication_method !== "tls"),
+      isDone: identities?.some((identity) => identity.authentication_method !== "tls"),
       button: <Invite />,
     },
   ];
@@ -103,10 +103,10 @@ function Steps({ instances, hide }: { instances: Instance[]; hide: () => void })
   const steps = useSteps(instances);
   // A row stays when its step is done, because its dialog may still show a token or a link.
   const [wereOpen, setWereOpen] = useState<string[]>([]);
-  const opened = steps.filter((one) => one.isDone === false && !wereOpen.includes(one.title));
-  if (opened.length) setWereOpen([...wereOpen, ...opened.map((one) => one.title)]);
+  const opened = steps.filter((step) => step.isDone === false && !wereOpen.includes(step.title));
+  if (opened.length) setWereOpen([...wereOpen, ...opened.map((step) => step.title)]);
   if (!wereOpen.length) return null;
-  const done = steps.filter((one) => one.isDone).length;
+  const done = steps.filter((step) => step.isDone).length;
   return (
     <Section
       title="Set up"
@@ -119,7 +119,7 @@ function Steps({ instances, hide }: { instances: Instance[]; hide: () => void })
     >
       <ol className="card divided checklist" aria-label="Set up">
         {steps
-          .filter((one) => !instances.length || wereOpen.includes(one.title))
+          .filter((step) => !instances.length || wereOpen.includes(step.title))
           .map(({ title, why, isDone, button }) => (
             <li key={title}>
               <span className={isDone ? "mark done" : "mark"} role="img" aria-label={isDone ? "Done" : "To do"} />

@@ -135,15 +135,15 @@ export function EnableClustering() {
       <Input
         label="Address"
         name="address"
-        help="The other members connect to it, so it must stay the same"
+        help="The other members connect to this address, so it must not change"
         placeholder="192.0.2.1:8443"
         defaultValue={addresses[0]}
         list="member-addresses"
         required
       />
       <datalist id="member-addresses">
-        {[...new Set(addresses)].map((one) => (
-          <option key={one} value={one} />
+        {[...new Set(addresses)].map((address) => (
+          <option key={address} value={address} />
         ))}
       </datalist>
       {!Number(config["cluster.healing_threshold"]) && (
@@ -164,7 +164,9 @@ export function AddMember() {
       run={({ text }) => start("POST", urls.members.all, { server_name: text("name") })}
       result={(operation: Operation) => <JoinCommand operation={operation} />}
     >
-      <p>The new server needs lxd-node installed, and no instances. It gets the cluster's pools and networks.</p>
+      <p>
+        The new server needs lxd-node installed, and no instances. The server gets the cluster's pools and networks.
+      </p>
       <Input label="Name of the new member" name="name" required />
     </DialogAction>
   );
@@ -174,13 +176,14 @@ function JoinCommand({ operation }: { operation: Operation }) {
   const { serverName, fingerprint, addresses, secret, expiresAt } = operation.metadata!;
   const token = format.token({ server_name: serverName, fingerprint, addresses, secret, expires_at: expiresAt });
   const expiry = format.time(expiresAt as string | undefined);
-  const hasJoined = useApi<Member[]>(urls.members.expanded).data?.some((one) => one.server_name === serverName);
+  const hasJoined = useApi<Member[]>(urls.members.expanded).data?.some((member) => member.server_name === serverName);
   if (hasJoined) return <Notice kind="info">{String(serverName)} has joined the cluster.</Notice>;
   return (
     <>
       <Copyable label="Run this on the new server. It works once." text={`lxd-node cluster join ${token}`} />
       <p className="muted">
-        Waiting for {String(serverName)} to join. You can close this.{expiry && ` The token expires on ${expiry}.`}
+        Waiting for {String(serverName)} to join. You can close this dialog.
+        {expiry && ` The token expires on ${expiry}.`}
       </p>
     </>
   );
@@ -191,7 +194,7 @@ export function RemoveMember({ member }: { member: Member }) {
   const { environment } = useApi<Server>(urls.server.root).data ?? {};
   const navigate = useNavigate();
   const remove = async ({ flag }: Values) => {
-    if (!flag("reviewed")) throw new Error("The effect has not been loaded yet. Try again");
+    if (!flag("reviewed")) throw new Error("The consequences of the removal have not been loaded yet. Try again");
     await call("DELETE", query(urls.members.one(name), { force: flag("force") ? 1 : undefined }));
     if (location.pathname.startsWith("/ui/cluster/")) navigate("/cluster");
   };
@@ -214,20 +217,22 @@ function RemovalEffect({ member, isServing }: { member: Member; isServing: boole
   const name = member.server_name;
   const members = useApi<Member[]>(urls.members.expanded).data ?? [];
   const isOffline = useLive((live) => live.health)?.offline.includes(name) || member.status === "Offline";
-  const other = members.find((one) => one.server_name !== name && one.status === "Online");
+  const other = members.find((member) => member.server_name !== name && member.status === "Online");
   return (
     <Load from={useApi<MemberRemoval>(urls.members.removal(name), USAGE_SECONDS)}>
       {({ obstacles, lost, trash }) => {
         const effects = [
           isOffline
-            ? "It cannot be reached, so it can only be removed by force. Do that only if it is gone for good."
-            : "It becomes an empty standalone server.",
+            ? "The member cannot be reached, so it can only be removed by force. Do that only if the member is gone for good."
+            : "The member becomes an empty standalone server.",
           ...(isOffline ? lost.map((item) => `The cluster forgets the ${item}.`) : []),
           isOffline &&
-            "Every login ends, including yours. The cluster's certificate is replaced, or must be if you supplied it.",
-          trash > 0 && `Its part of the trash (${format.count(trash, "object")}) is lost, except in shared pools.`,
+            "Every login ends, including yours. The cluster's certificate is replaced. If you supplied that certificate, you must replace it yourself.",
+          trash > 0 &&
+            `The member's part of the trash (${format.count(trash, "object")}) is lost, except in shared pools.`,
           remainingRedundancy(members.length),
-          isServing && `It serves this page, which will stop working. Continue at ${other?.url ?? "another member"}.`,
+          isServing &&
+            `This member serves this page, which will stop working. Continue at ${other?.url ?? "another member"}.`,
         ].filter(Boolean);
         return (
           <>
@@ -235,8 +240,8 @@ function RemovalEffect({ member, isServing }: { member: Member; isServing: boole
             {!isOffline && obstacles.length > 0 && (
               <Notice kind="warn">
                 {[
-                  "It cannot be removed yet. Move these to other members or delete them:",
-                  ...obstacles.map((one) => one.replace(/^node still has the following /, "Its ")),
+                  "The member cannot be removed yet. Move the following to other members, or delete them:",
+                  ...obstacles.map((obstacle) => obstacle.replace(/^node still has the following /, "Its ")),
                 ].join("\n")}
               </Notice>
             )}
@@ -258,7 +263,7 @@ const ROLES: Record<string, string> = { leader: "Leader", voter: "Voter", spare:
 export const roleOf = ({ role, roles }: Member) =>
   `${ROLES[role] ?? role}${roles.includes("witness") ? ", witness" : ""}`;
 
-/** A member's one likely action, and a menu with the others. A member that is offline has no likely action. */
+/** The button for a member's most likely action, and a menu with the other actions. An offline member has no button. */
 export function MemberActions({ member }: { member: Member }) {
   const { isClustered, isAdmin } = useScope();
   const navigate = useNavigate();
@@ -323,8 +328,10 @@ function ForceFailover({ status }: { status: FailoverStatus }) {
         })
       }
     >
-      <p>It starts on another member as soon as it has certainly stopped on {location}.</p>
-      {status.group.length > 0 && <p>It fails over together with {status.group.join(", ")}, so all of them stop.</p>}
+      <p>The instance starts on another member, as soon as it is certain to have stopped on {location}.</p>
+      {status.group.length > 0 && (
+        <p>The instance fails over together with {status.group.join(", ")}, so all of them stop.</p>
+      )}
       {status.standby && (
         <p>
           Replica: <ReplicaAge status={status} withStandby />
@@ -333,7 +340,7 @@ function ForceFailover({ status }: { status: FailoverStatus }) {
       {status.copies.length ? (
         <Select
           label="Copy to start"
-          help={`No replica can take over. The other copies are kept, and so is the data on ${location}.`}
+          help={`No replica can be started. The copies that you do not choose are kept, and so is the data on ${location}.`}
           name="copy"
           options={status.copies.map((copy) => [
             copy.name,
@@ -394,7 +401,7 @@ function Failover() {
             id={(row) => `${row.project}/${row.name}`}
             empty={
               <Empty icon={ShieldOff} title="No instance is protected">
-                Press Protect on Home or on an instance's page.
+                To protect an instance, press Protect on its page or on the home page.
               </Empty>
             }
             columns={[

@@ -35,7 +35,7 @@ function Actions({ copy }: { copy: DataCopy }) {
         icon={FolderOpen}
         name={`Open ${name}`}
         disabled={!!copy.problem}
-        done={`Opened ${copy.opens_as.join(", ") || name}. Nothing was started: see Files on an instance's page`}
+        done={`Opened ${copy.opens_as.join(", ") || name}. Nothing was started. To read the data, open Files on the new instance's page`}
         run={() => call("POST", url)}
       />
       <Menu name={`More actions for ${name}`}>
@@ -48,7 +48,7 @@ function Actions({ copy }: { copy: DataCopy }) {
           done={`Discarded ${name}`}
           run={() => call("DELETE", url)}
         >
-          <p>{describeCopy(copy)}. There is no other copy of them, and this cannot be undone.</p>
+          <p>{describeCopy(copy)}. There is no other copy of these writes, and this cannot be undone.</p>
         </DialogAction>
       </Menu>
     </>
@@ -64,7 +64,8 @@ export function DivergedData() {
     <Section title="Diverged data">
       <div className="stack">
         <p className="muted" ref={isLinked ? scrollTo : undefined}>
-          These instances lack writes from before a failover. Open the data as stopped instances to read their files.
+          These writes had not reached the replica before a failover, so the running instances lack them. To read the
+          files, open the data as stopped instances.
         </p>
         <Table
           label="copies"

@@ -65,7 +65,7 @@ export function HistoryList({ object, author }: { object?: string; author?: stri
           {entries.length ? (
             <ol className="history card">
               {entries.toReversed().map((entry) => (
-                <Entry key={entry.id} entry={entry} author={authorOf(entry, members)} />
+                <HistoryItem key={entry.id} entry={entry} author={authorOf(entry, members)} />
               ))}
             </ol>
           ) : (
@@ -101,7 +101,7 @@ function Changes({ entry, isReversed }: { entry: HistoryEntry; isReversed?: bool
   ));
 }
 
-function Entry({ entry, author }: { entry: HistoryEntry; author: string }) {
+function HistoryItem({ entry, author }: { entry: HistoryEntry; author: string }) {
   const [isOpen, setOpen] = useState(false);
   return (
     <li>
@@ -135,7 +135,7 @@ function Entry({ entry, author }: { entry: HistoryEntry; author: string }) {
                   done="Reverted the change"
                   run={() => call("POST", urls.history.revert(entry.id))}
                 >
-                  <p>This is validated and recorded as a new change:</p>
+                  <p>The revert is validated, and recorded as a new change:</p>
                   <Changes entry={entry} isReversed />
                 </DialogAction>
               </div>

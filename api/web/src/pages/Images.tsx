@@ -27,7 +27,7 @@ export function Images() {
       await call("POST", api(urls.imageAliases.all), { name: text("alias"), target: metadata!.fingerprint });
   };
   const alias = may("create", "image_aliases") && (
-    <Input label="Alias" name="alias" help="A name by which to launch it" />
+    <Input label="Alias" name="alias" help="A name by which to launch the image" />
   );
   return (
     <ListPage<Image>
@@ -91,7 +91,7 @@ export function Images() {
                 name="file"
                 type="file"
                 required
-                help="A unified image, with metadata.yaml and rootfs, or a file of docker save"
+                help="A unified image, with metadata.yaml and rootfs, or a file from docker save"
               />
               {alias}
             </DialogAction>
@@ -143,7 +143,7 @@ export function ImageDetail() {
       base={path`/images/${fingerprint}`}
       url={url}
       fields={["auto_update", "public", "properties", "profiles", "expires_at"]}
-      consequence="Instances that were created from it keep working."
+      consequence="Instances that were created from this image keep working."
       above={
         image && (
           <Facts

@@ -181,7 +181,7 @@ function WhileRunning({ instance, kind }: { instance: InstanceType; kind: "exec"
     );
   return (
     <Empty title={`${name} is not running`} icon={PowerOff}>
-      It must be started before you can connect.
+      Start the instance to connect to it.
     </Empty>
   );
 }
@@ -247,7 +247,7 @@ function Configuration({ instance, url }: Props) {
       {(value, change) => (
         <ListInput
           label="Profiles"
-          help="Later ones override earlier ones"
+          help="Later profiles override earlier profiles"
           value={value.profiles}
           onChange={(profiles) => change({ profiles })}
         />
@@ -278,7 +278,7 @@ function Move({ instance, url }: Props) {
           name="live"
           defaultChecked={instance.ephemeral}
           required={instance.ephemeral}
-          label={`Keep its processes running. This needs ${isVm(instance) ? "migration.stateful" : "CRIU"}; otherwise it is stopped and started again${isVm(instance) ? ". On Ceph, it is paused for about 20 seconds per GiB of memory" : ""}`}
+          label={`Keep its processes running. This needs ${isVm(instance) ? "migration.stateful" : "CRIU"}; otherwise the instance is stopped and started again${isVm(instance) ? ". On Ceph, it is paused for about 20 seconds per GiB of memory" : ""}`}
         />
       )}
     </DialogAction>
@@ -310,7 +310,7 @@ function Export({ instance, url }: Props) {
   const save = async (file: string, withSnapshots: boolean) => {
     const name = `export-${Date.now()}`;
     const backup = api(urls.backups(url).one(name));
-    // It expires by itself if this page is closed first.
+    // The export expires by itself if this page is closed before the download.
     const expires_at = new Date(Date.now() + 86_400_000).toISOString();
     await call("POST", api(urls.backups(url).all), {
       name,
@@ -336,7 +336,7 @@ function Export({ instance, url }: Props) {
         name="file"
         required
         defaultValue={`${instance.name}.tar.gz`}
-        help="To restore it, launch an instance from this export"
+        help="To restore the instance, launch an instance from this export"
       />
       <Check name="snapshots" label="Include the snapshots" defaultChecked />
       <LatestProgress description="Backing up instance" />

@@ -20,7 +20,7 @@ import { addressesOf, endpointsOf, usageBetween } from "../usage";
 
 const MAX_ADDRESSES = 2;
 
-/** Return the instances with those of offline members as unreachable, which a list that was read earlier cannot know. */
+/** Mark the instances of offline members as unreachable. A list that was read before the failure does not show that. */
 export function useReachability(instances: Instance[]): Instance[] {
   const offline = useLive((live) => live.health?.offline);
   return instances.map((instance) =>
@@ -28,7 +28,10 @@ export function useReachability(instances: Instance[]): Instance[] {
   );
 }
 
-/** Return functions for what causes no events. It is sampled while instances run, and less often if many do. */
+/**
+ * Return functions that give figures which change without an event, such as usage. The figures are polled while
+ * instances run, and less often if many run.
+ */
 export function useSamples(instances: Instance[]) {
   const { api } = useScope();
   const running = instances.filter(isActive).length;
@@ -157,7 +160,7 @@ export function Instances() {
   );
   const empty = (
     <Empty icon={Box} title="No instances yet">
-      {launch && "Launch the first one from an image."}
+      {launch && "Launch your first instance from an image."}
     </Empty>
   );
   return (

@@ -78,7 +78,7 @@ export function Launch() {
   );
 }
 
-/** Return the chosen source, what it makes, and the fields that choose it. */
+/** Return the source that the user has chosen, the kind of instance that it makes, and the fields for choosing it. */
 function useSource(images: Image[], volumes: Volume[]) {
   const { api, inherits, may, onInstance } = useScope();
   const [kind, setKind] = useState<Kind>("system");
@@ -88,10 +88,10 @@ function useSource(images: Image[], volumes: Volume[]) {
   const [isRemoteVm, setRemoteVm] = useState(false);
   const [reference, setReference] = useState("");
   const stored = useApi<OffsiteBackup[]>(kind === "backup" ? api(urls.offsiteBackups.expanded) : null).data;
-  const backups = stored?.filter((one) => one.kind === "instance" && one.status !== "Missing") ?? [];
-  const isos = volumes.filter((one) => one.content_type === "iso");
+  const backups = stored?.filter((backup) => backup.kind === "instance" && backup.status !== "Missing") ?? [];
+  const isos = volumes.filter((volume) => volume.content_type === "iso");
   const isoLabel = (id: string) => {
-    const members = isos.filter((one) => isoId(one) === id).map(settings.memberOf);
+    const members = isos.filter((volume) => isoId(volume) === id).map(settings.memberOf);
     return [id, members.join(", ")].filter(Boolean).join(" on ");
   };
 
@@ -99,8 +99,8 @@ function useSource(images: Image[], volumes: Volume[]) {
   const when = (isOffered: boolean, option: Option) => (isOffered ? [option] : []);
   const local = (isOci: boolean) =>
     images
-      .filter((one) => (one.properties.type === "oci") === isOci)
-      .map((one): Option => [one.fingerprint, imageLabel(one) + (isVm(one) ? " (virtual machine)" : "")]);
+      .filter((image) => (image.properties.type === "oci") === isOci)
+      .map((image): Option => [image.fingerprint, imageLabel(image) + (isVm(image) ? " (virtual machine)" : "")]);
   const options: Partial<Record<Kind, Option[]>> = {
     system: [...local(false), ...when(mayDownload, [REMOTE, "From an image server…"])],
     application: [...when(mayDownload, [REGISTRY, "From a registry…"]), ...local(true)],
@@ -108,17 +108,20 @@ function useSource(images: Image[], volumes: Volume[]) {
       ...when(may("create", "storage_volumes"), [UPLOAD, "Upload a file…"]),
       ...[...new Set(isos.map(isoId))].map((id): Option => [id, isoLabel(id)]),
     ],
-    backup: backups.map((one) => [one.id, `${one.name}, ${format.time(one.created_at)}, on ${one.target}`]),
+    backup: backups.map((backup) => [
+      backup.id,
+      `${backup.name}, ${format.time(backup.created_at)}, on ${backup.target}`,
+    ]),
   };
   const offered = options[kind];
   const value = (offered?.find(([id]) => id === chosen[kind]) ?? offered?.[0])?.[0] ?? "";
   const choose = (id: string) => setChosen((old) => ({ ...old, [kind]: id }));
-  const image = images.find((one) => one.fingerprint === value);
+  const image = images.find((image) => image.fingerprint === value);
 
   const sourceOf = (): Source => {
-    if (kind === "iso") return { kind, file, volume: isos.find((one) => isoId(one) === value) };
+    if (kind === "iso") return { kind, file, volume: isos.find((volume) => isoId(volume) === value) };
     if (kind === "disk" || kind === "export") return { kind, file };
-    if (kind === "backup") return { kind, id: value, of: backups.find((one) => one.id === value)?.name ?? "" };
+    if (kind === "backup") return { kind, id: value, of: backups.find((backup) => backup.id === value)?.name ?? "" };
     if (value === REMOTE) return { kind: "remote", ...remote };
     if (value === REGISTRY) return { kind: "registry", reference: reference.trim() };
     return { kind: "image", fingerprint: value, label: image?.aliases[0]?.name ?? value.slice(0, 12) };
@@ -126,7 +129,7 @@ function useSource(images: Image[], volumes: Volume[]) {
   const makesVm = kind === "iso" || kind === "disk" || (value === REMOTE ? isRemoteVm : image && isVm(image));
   const workload: settings.Workload = makesVm ? "vm" : kind === "application" ? "application" : "container";
   const kinds = (Object.keys(KINDS) as Kind[]).filter(
-    (one) => one !== "backup" || onInstance("can_manage_backups", "*"),
+    (kind) => kind !== "backup" || onInstance("can_manage_backups", "*"),
   );
 
   const element = (
@@ -178,7 +181,11 @@ function useSource(images: Image[], volumes: Volume[]) {
           label="File"
           type="file"
           required
-          help={kind === "iso" ? "It is kept as a volume. After the installation, eject it on the instance's page" : ""}
+          help={
+            kind === "iso"
+              ? "The ISO is kept as a volume. After the installation, eject the ISO on the instance's page"
+              : ""
+          }
           onChange={(event) => setFile(event.target.files?.[0])}
         />
       )}
@@ -219,8 +226,8 @@ function sourceLabel(source: Source): string {
 /** Return what a restore does beyond creating objects, as sentences. */
 const surprises = (changes: RestoreChange[]) =>
   changes.flatMap(({ action, kind, name, used_by, warnings }) => [
-    ...(action === "overwrite" ? [`It overwrites the ${kind} ${name}.`] : []),
-    ...(used_by.length ? [`It shares the ${kind} ${name} with ${used_by.join(", ")}.`] : []),
+    ...(action === "overwrite" ? [`The restore overwrites the ${kind} ${name}.`] : []),
+    ...(used_by.length ? [`The restored instance shares the ${kind} ${name} with ${used_by.join(", ")}.`] : []),
     ...warnings.map((warning) => `Warning: ${warning}.`),
   ]);
 
@@ -250,18 +257,18 @@ function Form({ images }: { images: Image[] }) {
   const takesProfiles = source.kind !== "disk" && !isComplete(source);
   const draft = { ...typed, start: typed.start && mayStart, profiles: takesProfiles ? typed.profiles : BLANK.profiles };
   const bind = fields.binder(draft, change);
-  const profiles = draft.profiles.map((name) => choices.profiles.find((one) => one.name === name));
-  const inherited: Devices = Object.assign({}, ...profiles.map((one) => one?.devices));
+  const profiles = draft.profiles.map((name) => choices.profiles.find((profile) => profile.name === name));
+  const inherited: Devices = Object.assign({}, ...profiles.map((profile) => profile?.devices));
   const inheritedKeys = settings.inheritedConfig(choices.profiles, draft.profiles);
   const [, root] = settings.mainDevices(inherited).root;
   const pool = draft.pool || root.pool || "";
-  const site = { instance: draft.name, workload, pool, member: draft.target, volumes: choices.volumes };
+  const context = { instance: draft.name, workload, pool, member: draft.target, volumes: choices.volumes };
 
   let preview: Plan | undefined;
   let command: string;
   let mistake = "";
   try {
-    preview = planOf(draft, source, site, inherited, inheritedKeys);
+    preview = planOf(draft, source, context, inherited, inheritedKeys);
     command = commandsOf({ ...preview, name: draft.name || "NAME" }, project, isClustered);
   } catch (error) {
     mistake = messageOf(error);
@@ -281,7 +288,7 @@ function Form({ images }: { images: Image[] }) {
     throw new Error(`Nothing was restored yet. ${text} To go ahead, press Launch again.`);
   };
   const run = async () => {
-    const plan = planOf(draft, source, site, inherited, inheritedKeys);
+    const plan = planOf(draft, source, context, inherited, inheritedKeys);
     const problems = plan.protect ? (await refetch({ throwOnError: true })).data!.failover : [];
     if (problems.length) throw new Error(["Nothing was changed.", ...problems.map((lack) => lack.message)].join(" "));
     await launch(plan, {
@@ -323,7 +330,7 @@ function Form({ images }: { images: Image[] }) {
             )}
             <Select label="Storage pool" options={[["", fromProfiles], ...choices.pools]} {...bind("pool")} />
           </div>
-          {isComplete(source) && <small>It gets the settings, devices and protection that it had.</small>}
+          {isComplete(source) && <small>The instance gets back its original settings, devices and protection.</small>}
         </Part>
         {!isComplete(source) && (
           <>
@@ -336,7 +343,7 @@ function Form({ images }: { images: Image[] }) {
                   blank={fields.BLANK_VOLUME}
                   onChange={(volumes) => change({ volumes })}
                 >
-                  {(props) => <fields.VolumeFields {...props} site={site} pools={choices.pools} />}
+                  {(props) => <fields.VolumeFields {...props} context={context} pools={choices.pools} />}
                 </fields.RowList>
               </Part>
             )}
@@ -391,7 +398,7 @@ function Form({ images }: { images: Image[] }) {
             <p>{request.error}</p>
             {isImported && (
               <p>
-                Its data has arrived, and is kept. Launch it again from here, or{" "}
+                The instance's data has arrived, and is kept. Press Launch to try again, or{" "}
                 <Link to={link(path`/instances/${draft.name}`)}>open {draft.name}</Link>.
               </p>
             )}
@@ -489,7 +496,7 @@ function Resources({
           options={[["", `${network} (from profiles)`], ...choices.networks]}
           help={
             draft.network.startsWith(settings.HOST_BRIDGE)
-              ? `The instance gets its address from that bridge's network, for example by DHCP${isClustered ? ". Each member on which it is to run needs a bridge of this name" : ""}`
+              ? `The instance gets its address from that bridge's network, for example by DHCP${isClustered ? ". Each member that may run the instance needs a bridge of this name" : ""}`
               : undefined
           }
           {...bind("network")}
@@ -512,7 +519,7 @@ function Resources({
 
 function Ports({ draft, change, workload }: WithWorkload) {
   return (
-    <Part title="Published ports" icon={Network} hint="Reach it through its host">
+    <Part title="Published ports" icon={Network} hint="Reach the instance at its member's address">
       <fields.RowList noun="port" rows={draft.ports} blank={fields.BLANK_PORT} onChange={(ports) => change({ ports })}>
         {(props) => <fields.PortFields {...props} isVm={workload === "vm"} />}
       </fields.RowList>
@@ -535,7 +542,9 @@ function Inside({ draft, change, workload }: WithWorkload) {
     <>
       {workload !== "vm" && (
         <Part title="Environment" icon={Variable} hint="Variables for its programs">
-          {workload === "application" && <Input label="Command" placeholder="That of the image" {...bind("command")} />}
+          {workload === "application" && (
+            <Input label="Command" placeholder="The image's command" {...bind("command")} />
+          )}
           <fields.RowList
             noun="variable"
             rows={draft.variables}
@@ -567,7 +576,7 @@ function Inside({ draft, change, workload }: WithWorkload) {
 
 function Profiles({ draft, change, choices }: Props & { choices: fields.Choices }) {
   const set = (name: string, isOn: boolean) =>
-    change({ profiles: [...draft.profiles.filter((one) => one !== name), ...(isOn ? [name] : [])] });
+    change({ profiles: [...draft.profiles.filter((profile) => profile !== name), ...(isOn ? [name] : [])] });
   return (
     <Part title="Profiles" icon={Layers}>
       <div className="row">

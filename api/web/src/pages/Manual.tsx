@@ -49,8 +49,8 @@ function ManualPage({ name }: { name: string }) {
 
 function render(tokens: Token[], page: string, link: (url: string) => string): ReactNode {
   const all = (some: Token[]): ReactNode =>
-    some.map((token, index) => <Fragment key={index}>{one(token as MarkedToken)}</Fragment>);
-  const one = (token: MarkedToken): ReactNode => {
+    some.map((token, index) => <Fragment key={index}>{renderToken(token as MarkedToken)}</Fragment>);
+  const renderToken = (token: MarkedToken): ReactNode => {
     switch (token.type) {
       case "heading":
         return createElement(`h${token.depth}`, { id: `manual-${anchorOf(token.text)}` }, all(token.tokens));

@@ -155,14 +155,14 @@ function MemberFields({ value, change }: { value: Editable; change: (fields: Edi
           ))}
         </div>
         <small>
-          An instance can be limited to the members of a group. Create groups with <code>lxc cluster group</code>.
+          An instance can be limited to the members of a group. Create groups with <code>lxd-node cluster group</code>.
         </small>
       </fieldset>
       <fieldset className="card stack">
         <legend>Redundancy</legend>
         <Input
           label="Failure domain"
-          help="Give members that may fail together, such as those in one rack, the same name. Votes, images and replicas are spread over the domains"
+          help="Give members that may fail together, such as those in one rack, the same name. Voters, images and replicas are spread over different failure domains"
           value={String(value.failure_domain ?? "")}
           onChange={(event) => change({ failure_domain: event.target.value })}
         />

@@ -43,8 +43,8 @@ interface LatestProps {
 export function LatestProgress({ description, location, cancel }: LatestProps) {
   const { project } = useScope();
   const operation = [...useLive((live) => live.operations).values()]
-    .filter((one) => (location ? one.location === location : one.project === project))
-    .findLast((one) => one.description === description && isRunning(one));
+    .filter((operation) => (location ? operation.location === location : operation.project === project))
+    .findLast((operation) => operation.description === description && isRunning(operation));
   if (!operation) return null;
   return (
     <>
@@ -70,15 +70,17 @@ export function useKnownOperations(project: string | null, hasHistory = false) {
     query(urls.operations.expanded, { ...scope, history: String(hasHistory) }),
   );
   const seen = [...useLive((live) => live.operations).values()].filter(
-    (one) => project === null || one.project === project,
+    (operation) => project === null || operation.project === project,
   );
   // The events of old operations are forgotten, after which an old list would show them as running again.
-  const ended = new Set(seen.filter((one) => !isRunning(one)).map((one) => one.id));
+  const ended = new Set(seen.filter((operation) => !isRunning(operation)).map((operation) => operation.id));
   const isOutdated = Object.values(listed.data ?? {})
     .flat()
-    .some((one) => isRunning(one) && ended.has(one.id));
+    .some((operation) => isRunning(operation) && ended.has(operation.id));
   useEffect(() => void (isOutdated && refresh(`${urls.operations.all}?`)), [isOutdated]);
-  const all = new Map([...Object.values(listed.data ?? {}).flat(), ...seen].map((one) => [one.id, one]));
+  const all = new Map(
+    [...Object.values(listed.data ?? {}).flat(), ...seen].map((operation) => [operation.id, operation]),
+  );
   return { ...listed, data: listed.data === undefined ? undefined : [...all.values()] };
 }
 
@@ -152,7 +154,11 @@ function Cancel({ row }: { row: Operation }) {
         title={`Cancel "${`${row.description} ${subjectOf(row)}`.trim()}"?`}
         run={() => call("DELETE", api(urls.operations.one(row.id)))}
       >
-        <p>{row.class === "token" ? "Its token can then no longer be used." : "It stops before it is complete."}</p>
+        <p>
+          {row.class === "token"
+            ? "The operation's token can then no longer be used."
+            : "The operation stops before it is complete."}
+        </p>
       </DialogAction>
     )
   );
@@ -166,10 +172,10 @@ export function OperationsDrawer() {
   const [isOpen, setOpen] = useState(false);
   const loaded = useKnownOperations(null);
   const tasks = (loaded.data ?? [])
-    .filter((one) => one.class === "task")
+    .filter((operation) => operation.class === "task")
     .sort((a, b) => b.created_at.localeCompare(a.created_at));
   const running = tasks.filter(isRunning);
-  const ended = tasks.filter((one) => !isRunning(one)).slice(0, MAX_ENDED);
+  const ended = tasks.filter((task) => !isRunning(task)).slice(0, MAX_ENDED);
   const close = () => setOpen(false);
   return (
     <>
@@ -188,18 +194,18 @@ export function OperationsDrawer() {
             {() => (
               <>
                 {!running.length && <Empty icon={Activity} title="Nothing is running" />}
-                {[...running, ...ended].map((one) => (
-                  <article key={one.id} className="task">
+                {[...running, ...ended].map((task) => (
+                  <article key={task.id} className="task">
                     <div className="section-header">
-                      <strong>{`${one.description} ${subjectOf(one)}`}</strong>
-                      <Badge>{one.status}</Badge>
+                      <strong>{`${task.description} ${subjectOf(task)}`}</strong>
+                      <Badge>{task.status}</Badge>
                     </div>
-                    {isRunning(one) ? <Progress operation={one} /> : <p>{errorText(one)}</p>}
+                    {isRunning(task) ? <Progress operation={task} /> : <p>{errorText(task)}</p>}
                     <div className="section-header">
                       <small>
-                        <Ago time={one.created_at} />
+                        <Ago time={task.created_at} />
                       </small>
-                      <Cancel row={one} />
+                      <Cancel row={task} />
                     </div>
                   </article>
                 ))}

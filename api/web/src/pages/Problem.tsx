@@ -83,7 +83,7 @@ export function Acknowledge({ findings, what }: { findings: Finding[]; what: str
     <Action
       label={label}
       name={`${label} ${what}`}
-      done={isDone ? undefined : "Acknowledged. It stays listed under Risks, and returns if it gets worse"}
+      done={isDone ? undefined : "Acknowledged. The finding stays listed under Risks, and returns if it gets worse"}
       run={() => Promise.all(warnings.map((uuid) => call("PUT", urls.warnings.one(uuid), { status })))}
     />
   );
@@ -119,11 +119,12 @@ function Remedy({ finding }: { finding: Finding }) {
           done={`Restricted project ${name}`}
           run={() => restrict(name)}
         >
-          <p>Its instances can then no longer be privileged, or use the hosts' files and devices.</p>
+          <p>The project's instances can then no longer be privileged, or use the hosts' files and devices.</p>
         </DialogAction>
       );
     case "open-member":
-      // Its removal is on that page. It gives up data, and is rarely the right response to an outage.
+      // Only link to the member's page, which offers the removal. A removal gives up data, and rarely helps in an
+      // outage.
       return (
         <Link className="button" to={path`/cluster/${name}`}>
           Show {name}
@@ -132,7 +133,7 @@ function Remedy({ finding }: { finding: Finding }) {
     case "remove-certificate":
       return (
         <Delete noun="certificate" name={format.shorten(name)} run={() => call("DELETE", urls.certificates.one(name))}>
-          Its client loses its access until it has a new one.
+          The client with this certificate loses its access until it gets a new certificate.
         </Delete>
       );
     case "open-trash":
@@ -159,8 +160,10 @@ async function restrict(project: string): Promise<void> {
 /** Start the failed and overdue backups to a target. */
 async function catchUp(target: string): Promise<void> {
   const { data } = await get<BackupStatus>(query(urls.offsiteBackups.status, { "all-projects": "true" }));
-  const late = data.subjects.filter((one) => one.target === target && ["Failed", "Overdue"].includes(one.status));
-  await backUp(late.filter((one) => !one.operation));
+  const late = data.subjects.filter(
+    (subject) => subject.target === target && ["Failed", "Overdue"].includes(subject.status),
+  );
+  await backUp(late.filter((subject) => !subject.operation));
 }
 
 function Power({ action, name }: { action: "start" | "stop" | "restart"; name: string }) {
@@ -175,7 +178,11 @@ function Power({ action, name }: { action: "start" | "stop" | "restart"; name: s
           <Action {...button} />
         ) : (
           <DialogAction {...button} title={`${label} instance ${name}?`}>
-            <p>{action === "stop" ? "It stays stopped until it is started." : "It is shut down, and started again."}</p>
+            <p>
+              {action === "stop"
+                ? "The instance stays stopped until you start it."
+                : "The instance is shut down, and started again."}
+            </p>
           </DialogAction>
         ))}
       {onInstance("can_access_console", name) && (

@@ -1,4 +1,4 @@
-/** The verdict of the health checks: one calm line if all is well, or else the incidents and the other problems. */
+/** The result of the health checks: a single line if all is well, or else the incidents and the other problems. */
 
 import { ChevronRight, CircleCheck, CircleHelp, Info, OctagonAlert, TriangleAlert } from "lucide-react";
 import type { ReactNode } from "react";
@@ -42,7 +42,7 @@ export function useClusterStatus() {
 export function Problems() {
   const { link } = useScope();
   const { data: status, error } = useClusterStatus();
-  // An old result would reassure falsely.
+  // After an error, an earlier result is not shown, because it could falsely say that all is well.
   if (error) return <Notice kind="warn">The health checks gave no result: {error.message}</Notice>;
   if (!status) return <Notice kind="info">Checking the cluster…</Notice>;
   const { stories, problems } = sortOut(status);
@@ -118,7 +118,7 @@ function Panel({ label, tone, title, aside, children }: PanelProps) {
 
 export function IncidentCard({ story: { incident, findings, tone } }: { story: Story }) {
   const name = incident.members.join(", ");
-  // The story has told of the failovers. The way to bring the member back comes before all other remedies.
+  // The incident's summary already mentions the failovers. The remedy that brings the member back is listed first.
   const isFirst = (finding: Finding) => Number(finding.code === "no_quorum" || finding.message === incident.story);
   const details = findings.filter(({ code }) => code !== "failed_over").sort((a, b) => isFirst(b) - isFirst(a));
   return (

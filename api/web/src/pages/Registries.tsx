@@ -42,9 +42,14 @@ export function Registries() {
         name="password"
         type="password"
         autoComplete="new-password"
-        help="It is never shown again"
+        help="The password is never shown again"
       />
-      <TextArea label="Certificate" name="certificate" rows={3} help="Only for a private authority, in PEM format" />
+      <TextArea
+        label="Certificate"
+        name="certificate"
+        rows={3}
+        help="Only for a private certificate authority, in PEM format"
+      />
     </DialogAction>
   );
   return (

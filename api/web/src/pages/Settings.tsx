@@ -54,7 +54,9 @@ export function Settings() {
 interface Props {
   url: string;
   server: Server;
-  /** The search in the page's address. Typing does not change that, because it would count as leaving the form. */
+  /**
+   * The search text from the page's URL. Typing does not update the URL, because that would count as leaving the form.
+   */
   linked: string;
   /** Shows only the keys that have a value for each member. */
   isOfMember: boolean;
@@ -180,7 +182,7 @@ function Row({ setting: { name, help, description, preset }, value, member, onCh
       {choices.length ? (
         <select {...props}>
           <option value="">{preset ? `${show(preset)} (default)` : "Not set"}</option>
-          {[...new Set([...choices.filter((one) => one !== preset), text])].filter(Boolean).map((choice) => (
+          {[...new Set([...choices.filter((choice) => choice !== preset), text])].filter(Boolean).map((choice) => (
             <option key={choice} value={choice}>
               {show(choice)}
             </option>

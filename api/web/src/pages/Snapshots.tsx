@@ -25,7 +25,7 @@ export function Snapshots({ url, noun, name, target }: { url: string; noun: stri
       done="Created the snapshot"
       run={({ text }) => call("POST", api(urls.snapshots(url).all, { target }), { name: text("name") })}
     >
-      <Input label="Name" name="name" help="If empty, it follows snapshots.pattern" />
+      <Input label="Name" name="name" help="If empty, the name follows snapshots.pattern" />
     </DialogAction>
   );
   return (
@@ -70,8 +70,8 @@ export function Snapshots({ url, noun, name, target }: { url: string; noun: stri
                     run={() => call("PUT", api(url, { target }), { restore: short(row) })}
                   >
                     <p>
-                      Everything that has changed since then is lost.
-                      {noun === "instance" && " If it is running, it is restarted."}
+                      Everything that has changed since the snapshot is lost.
+                      {noun === "instance" && " If the instance is running, it is restarted."}
                     </p>
                   </DialogAction>
                 )}

@@ -20,8 +20,8 @@ const TABS = [
             <Grants />
           </div>
           <p className="muted">
-            New people are invited under Identities. Groups can hold further permissions, and certificates can have
-            access of their own.
+            Invite new people under Identities. Groups can hold further permissions, and certificates can have access of
+            their own.
           </p>
         </div>
       </Section>

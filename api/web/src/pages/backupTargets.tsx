@@ -85,7 +85,7 @@ export function BackupTargets() {
         { title: "Status", text: statusOf, render: (row) => <Badge>{statusOf(row)}</Badge> },
         { title: "Last verified", render: (row) => <Ago time={row.verified_at} />, minor: true },
       ]}
-      purpose="A target keeps encrypted backups outside the cluster: a directory, SFTP, S3 or a restic server."
+      purpose="A backup target keeps encrypted backups outside the cluster: a directory, SFTP, S3 or a restic server."
       actions={<AddBackupTarget />}
     >
       <Activity project="default" />
@@ -95,7 +95,7 @@ export function BackupTargets() {
 
 export function AddBackupTarget() {
   const [config, setConfig] = useState<Config>({});
-  // The key outlasts the dialog: a failed attempt may have created the repository with it.
+  // The key is kept when the dialog closes, because a failed attempt may have created the repository with that key.
   const [generated, setGenerated] = useState(generateKey);
   const add = async (values: Values) => {
     const { text } = values;
@@ -160,8 +160,8 @@ function NewTargetFields({ generated }: { generated: string }) {
       ) : (
         <>
           <Notice kind="warn">
-            The backups are encrypted with this key. It is never shown again, and without it they cannot be restored
-            after the loss of the cluster.
+            The backups are encrypted with this key. The key is never shown again. If you lose the cluster, you cannot
+            restore the backups without this key.
           </Notice>
           <Copyable label="Key" text={generated} rows={2} />
           <Check label="I have saved the key outside this cluster" required />
@@ -228,7 +228,7 @@ export function BackupTargetDetail() {
                 done={`Pruned ${name}`}
                 run={() => call("POST", url, { action: "prune" })}
               >
-                <p>The backups that the target no longer has to keep are deleted.</p>
+                <p>Expired backups are deleted from the backup target.</p>
               </DialogAction>
               <DialogAction
                 label="Remove"
@@ -239,8 +239,8 @@ export function BackupTargetDetail() {
                 run={remove}
               >
                 <p>
-                  The backups stay in the repository, but the cluster forgets its key. Without your copy of the key they
-                  are lost.
+                  The backups stay in the repository, but the cluster forgets the encryption key. Without your own copy
+                  of the key, the backups are lost.
                 </p>
               </DialogAction>
             </Menu>
@@ -283,7 +283,7 @@ function EditTarget({ target }: { target: BackupTarget }) {
       config: { ...Object.fromEntries(Object.keys(target.config).map((key) => [key, ""])), ...config },
       credentials: enteredCredentials(target.location, values),
     });
-  const help = "If empty, it is unchanged";
+  const help = "Leave empty to keep the current value";
   return (
     <DialogAction label="Edit" icon={Pencil} submit="Save" title={`Edit target ${target.name}`} done="Saved" run={save}>
       <Input label="Description" name="description" defaultValue={target.description} />

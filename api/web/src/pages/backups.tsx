@@ -223,9 +223,12 @@ export function Activity({ isAll = false, project, name }: { isAll?: boolean; pr
   const own = useScope().project;
   const known = useKnownOperations(isAll ? null : (project ?? own)).data ?? [];
   const shown = known
-    .filter((one) => !name || subjectOf(one) === name)
-    .filter((one) => DESCRIPTIONS.test(one.description) && (isRunning(one) || one.status_code === 400));
-  const states = shown.map((one) => one.id + one.status).join();
+    .filter((operation) => !name || subjectOf(operation) === name)
+    .filter(
+      (operation) =>
+        DESCRIPTIONS.test(operation.description) && (isRunning(operation) || operation.status_code === 400),
+    );
+  const states = shown.map((operation) => operation.id + operation.status).join();
   useEffect(() => refresh(...urls.OF_OFFSITE_BACKUPS), [states]);
   return (
     shown.length > 0 && (
@@ -477,8 +480,8 @@ function Stored({
                     name={titleOf(row)}
                     run={() => call("DELETE", backupUrl(row, urls.offsiteBackups.one))}
                   >
-                    It is removed from target {row.target}, even if it is the last one.
-                    {row.group.length > 0 && ` It is also the backup of ${row.group.join(", ")}.`}
+                    The backup is removed from target {row.target}, even if no other backup is left.
+                    {row.group.length > 0 && ` This backup also contains ${row.group.join(", ")}.`}
                   </Delete>
                 )}
               </Menu>
@@ -522,7 +525,7 @@ interface Proposal {
 async function propose(url: string, body: object, done: string): Promise<Proposal | undefined> {
   const plan = (await call("POST", url, { ...body, dry_run: true })).metadata?.plan as RestoreChange[];
   const carryOut = () => call("POST", url, { ...body, plan }).then(() => notify("good", done));
-  if (plan.some((one) => one.action === "overwrite" || one.used_by.length || one.warnings.length)) {
+  if (plan.some((change) => change.action === "overwrite" || change.used_by.length || change.warnings.length)) {
     return { plan, carryOut };
   }
   await carryOut();
@@ -532,8 +535,8 @@ const ask = (proposal: Proposal | undefined, close: () => void) =>
   proposal && (
     <>
       <ul>
-        {proposal.plan.map((one) => (
-          <li key={describe(one)}>{describe(one)}</li>
+        {proposal.plan.map((change) => (
+          <li key={describe(change)}>{describe(change)}</li>
         ))}
       </ul>
       <Action label="Restore like this" kind="danger" run={() => proposal.carryOut().then(close)} />
@@ -541,15 +544,15 @@ const ask = (proposal: Proposal | undefined, close: () => void) =>
   );
 
 const volumesOf = (backup: OffsiteBackup) =>
-  backup.kind === "instance" ? backup.volumes.map((one) => `${one.pool}/${one.name}`) : [];
+  backup.kind === "instance" ? backup.volumes.map((volume) => `${volume.pool}/${volume.name}`) : [];
 
 function SharedVolumes({ backup }: { backup: OffsiteBackup }) {
-  return volumesOf(backup).map((one) => (
+  return volumesOf(backup).map((volume) => (
     <Check
-      key={one}
-      label={`Write into volume ${one} even if it serves another instance`}
+      key={volume}
+      label={`Write into volume ${volume} even if it serves another instance`}
       name="overwrite_volumes"
-      value={one}
+      value={volume}
     />
   ));
 }
@@ -579,7 +582,7 @@ export function BackupFiles() {
                   label="Files of"
                   options={[
                     ["", "The instance"],
-                    ...volumesOf(backup).map((one): [string, string] => [one, `Volume ${one}`]),
+                    ...volumesOf(backup).map((volume): [string, string] => [volume, `Volume ${volume}`]),
                   ]}
                   value={volume}
                   onChange={(event) => choose(event.target.value)}
@@ -639,7 +642,7 @@ function RestoreFile({ backup, volume, file, entry }: FileProps) {
         name="destination"
         defaultValue={file}
         required
-        help={`Change it to keep the present one as well.${entry.is_directory ? " Files that only the destination has are kept." : ""}`}
+        help={`Enter another path to keep the current version as well.${entry.is_directory ? " Files that only the destination has are kept." : ""}`}
       />
       {!volume && <SharedVolumes backup={backup} />}
     </DialogAction>
@@ -695,7 +698,7 @@ function freeName(name: string, instances: Instance[]): string {
 
 /** Say what the restore of a whole stack does. Under another name or in another project, the stack is a copy. */
 function describeStackRestore(backup: OffsiteBackup, isInPlace: boolean, isCopy: boolean): string {
-  const services = `${[backup.name, ...backup.group].sort().join(", ")} from one moment`;
+  const services = `${[backup.name, ...backup.group].sort().join(", ")} from the same point in time`;
   if (isCopy)
     return `This makes a copy of ${services}, with networks of its own. The copy gets no fixed address and no published ports, and the original is not changed.`;
   return isInPlace
@@ -713,9 +716,9 @@ function RestoreFields({ backup }: { backup: OffsiteBackup }) {
   const members = useTargets();
   const { may } = useScope();
   const projects = (useApi<Named[]>(urls.projects.expanded).data ?? [])
-    .map((one) => one.name)
+    .map((project) => project.name)
     .filter((name) => may("create", kindOf(backup), name));
-  const pools = useApi<Named[]>(useScope().api(urls.pools.expanded)).data?.map((one) => one.name) ?? [];
+  const pools = useApi<Named[]>(useScope().api(urls.pools.expanded)).data?.map((pool) => pool.name) ?? [];
   const volumes = volumesOf(backup);
   const noun = isStack ? "stack" : volume ? "volume" : backup.kind;
   const saved = isStack ? backup.stack : volume ? volume.slice(volume.indexOf("/") + 1) : backup.name;
@@ -739,7 +742,7 @@ function RestoreFields({ backup }: { backup: OffsiteBackup }) {
         <Select
           label="What"
           name="what"
-          options={[...wholes, ...volumes.map((one): [string, string] => [one, `Only volume ${one}`])]}
+          options={[...wholes, ...volumes.map((volume): [string, string] => [volume, `Only volume ${volume}`])]}
           value={what}
           onChange={(event) => {
             setWhat(event.target.value);
@@ -802,7 +805,7 @@ function RestoreFields({ backup }: { backup: OffsiteBackup }) {
           <Check label="Keep no snapshot of what is overwritten" name="no_snapshot" />
           <p>
             The {noun} {isStack ? "is stopped first" : `must be ${noun === "volume" ? "unused" : "stopped"}`}. Its
-            present state is kept as a snapshot for seven days.
+            current state is kept as a snapshot for seven days.
           </p>
         </>
       )}
@@ -827,7 +830,10 @@ function Test({ backup }: { backup: OffsiteBackup }) {
         </>
       )}
     >
-      <p>A copy is started without a network, runs the command, and is removed.</p>
+      <p>
+        The backup is restored as a temporary copy without a network. The command runs in that copy, which is then
+        removed.
+      </p>
       <Input label="Command" name="command" help="If empty, the instance's backups.test.command" />
     </DialogAction>
   );

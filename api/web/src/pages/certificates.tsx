@@ -101,7 +101,7 @@ function Logins() {
             id={(row) => row.id}
             empty={
               <Empty title="No logins">
-                <code>lxd-node ui</code> prints a link that creates one.
+                <code>lxd-node ui</code> prints a link that creates a login.
               </Empty>
             }
             columns={[
@@ -138,7 +138,7 @@ export function CertificateDetail() {
       base={path`/certificates/${fingerprint}`}
       url={url}
       fields={["name", "description", "type", "restricted", "projects"]}
-      consequence="Its client loses all access."
+      consequence="The client with this certificate loses all access."
     >
       {(value, change) => (
         <>

@@ -51,7 +51,10 @@ export function ProfileDetail() {
 }
 
 const POLICIES = { spread: "Keep the instances apart", compact: "Keep the instances on one member" };
-const RIGORS = { strict: "Refuse a launch that would break it", permissive: "Follow it where possible" };
+const RIGORS = {
+  strict: "Refuse a launch that would break the policy",
+  permissive: "Follow the policy where possible",
+};
 const PLACEMENT: ConfigField[] = [
   { key: "policy", label: "Policy", options: Object.entries(POLICIES) },
   { key: "rigor", label: "Rigor", options: Object.entries(RIGORS) },
@@ -73,7 +76,7 @@ export function PlacementGroups() {
         })),
         USED_BY,
       ]}
-      purpose="A placement group keeps its instances on different members, or on the same one."
+      purpose="A placement group keeps its instances on different members, or together on one member."
       actions={
         may("create", "placement_groups") && (
           <Create
@@ -148,7 +151,7 @@ export function Projects() {
       name={(row) => row.name}
       to={(row) => path`/projects/${row.name}`}
       columns={[{ title: "Restricted", text: (row) => (row.config.restricted === "true" ? "Yes" : "No") }, USED_BY]}
-      purpose="A project separates instances, and can limit them."
+      purpose="A project is a separate set of instances, volumes and profiles, and can have resource limits."
       actions={useScope().onServer("can_create_projects") && <CreateProject />}
     />
   );
@@ -165,13 +168,13 @@ function CreateProject() {
       <Select
         label="Storage pool"
         name="storage"
-        help="For the root disk in its default profile. An instance needs one."
+        help="For the root disk in the project's default profile. Every instance needs a root disk."
         options={options(pools)}
       />
       <Select
         label="Network"
         name="network"
-        help="For the NIC in its default profile."
+        help="For the NIC in the project's default profile."
         options={options(networks.filter((network) => network.managed))}
       />
     </Create>
@@ -241,7 +244,10 @@ function DeleteWithContents({ name }: { name: string }) {
       done={`Deleted project ${name}`}
       run={remove}
     >
-      <p>This stops and deletes its instances, and deletes its volumes and other objects. It cannot be undone.</p>
+      <p>
+        This stops and deletes the project's instances, and deletes its volumes and other objects. This cannot be
+        undone.
+      </p>
       <Input label="Name of the project" name="name" required autoComplete="off" />
     </DialogAction>
   );

@@ -24,7 +24,8 @@ export function Evacuate({ name, label = "Evacuate", hidden }: { name: string; l
       run={({ text }) => call("POST", urls.members.state(name), { action: "evacuate", mode: text("mode") })}
     >
       <p>
-        Its instances move to other members, or stop if they cannot move. It takes no new ones until it is restored.
+        The member's instances move to other members, or stop if they cannot move. The member gets no new instances
+        until you restore it.
       </p>
       <Preview member={name} />
       <LatestProgress description="Evacuating cluster member" location={name} cancel="Cancel the evacuation" />
@@ -72,12 +73,12 @@ const OUTCOMES: Record<string, string> = {
 
 function stepsOf({ instances, addresses }: EvacuationPlan) {
   return [
-    ...instances.map((one) => ({ ...one, outcome: OUTCOMES[one.action] ?? "Stops" })),
-    ...addresses.map((one) => ({
-      ...one,
-      name: one.address,
+    ...instances.map((instance) => ({ ...instance, outcome: OUTCOMES[instance.action] ?? "Stops" })),
+    ...addresses.map((fixed) => ({
+      ...fixed,
+      name: fixed.address,
       volumes: [],
-      outcome: one.target ? "Moves" : "Cannot move",
+      outcome: fixed.target ? "Moves" : "Cannot move",
     })),
   ].map(({ name, project, outcome, target, volumes, reason }) => ({
     name: project === "default" ? name : `${name} (${project})`,
@@ -112,7 +113,7 @@ function Preview({ member }: { member: string }) {
             label="planned steps"
             rows={stepsOf(plan)}
             id={(row) => row.name}
-            empty={<p className="muted">It has no instances or addresses.</p>}
+            empty={<p className="muted">The member has no instances or fixed addresses.</p>}
             columns={[
               { title: "Instance or address", render: (row) => row.name },
               {

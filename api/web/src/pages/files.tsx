@@ -52,7 +52,8 @@ export function FileBrowser({ listUrl, fileUrl, isFixed, tools, actions }: Props
     event.currentTarget.reset();
   };
   const url = query(listUrl, { path: directory });
-  // Its key is no URL, so events do not read it again: that would run restic, or log an access to the instance.
+  // The query's key is not a URL, so events do not refresh it. A refresh would run restic, or log an access to the
+  // instance.
   const listing = useQuery({
     queryKey: ["directory", url],
     queryFn: async ({ signal }) => (await get<Directory>(url, signal)).data,
@@ -180,7 +181,7 @@ export function InstanceFiles({ instance }: { instance: Instance }) {
 function Upload({ url, directory, listing }: { url: string; directory: string; listing: Directory }) {
   const [progress, setProgress] = useState<{ file: File; sent: number }>();
   const upload = async ({ form }: Values) => {
-    // Leaving would cut the file short.
+    // Leaving the page would abort the upload, and leave a truncated file.
     const warn = (event: Event) => event.preventDefault();
     addEventListener("beforeunload", warn);
     try {
@@ -225,7 +226,7 @@ function UploadFields({ listing }: { listing: Directory }) {
         label="Files"
         name="files"
         type="file"
-        help="A new file belongs to root. One that is overwritten keeps its owner and permissions"
+        help="A new file belongs to root. A file that is overwritten keeps its owner and permissions"
         multiple
         required
         onChange={(event) => setNames([...(event.target.files ?? [])].map((file) => file.name))}

@@ -21,7 +21,7 @@ export function PermissionFields() {
   const [type, setType] = useState("project");
   const [name, setName] = useState("");
   const entitlements = entities[type]?.entitlements ?? [];
-  const chosen = entitlements.find((one) => one.name === name);
+  const chosen = entitlements.find((entitlement) => entitlement.name === name);
   return (
     <>
       <Select
@@ -37,7 +37,7 @@ export function PermissionFields() {
         name="entitlement"
         required
         help={chosen?.description.replaceAll("`", "")}
-        options={[["", "Choose…"], ...entitlements.map((one) => one.name)]}
+        options={[["", "Choose…"], ...entitlements.map((entitlement) => entitlement.name)]}
         value={chosen?.name ?? ""}
         onChange={(event) => setName(event.target.value)}
       />
@@ -76,7 +76,7 @@ export function GroupChoice({ value, onChange }: { value: unknown; onChange: (na
             label={name}
             checked={chosen.includes(name)}
             onChange={({ target }) =>
-              onChange(target.checked ? [...chosen, name] : chosen.filter((one) => one !== name))
+              onChange(target.checked ? [...chosen, name] : chosen.filter((group) => group !== name))
             }
           />
         ))}
@@ -116,7 +116,7 @@ export function Groups() {
               onServer("can_delete_groups") && (
                 <Menu name={`More actions for ${row.name}`}>
                   <Delete noun="group" name={row.name} run={() => call("DELETE", urls.groups.one(row.name))}>
-                    Its members lose its permissions.
+                    The group's members lose its permissions.
                   </Delete>
                 </Menu>
               )
@@ -135,7 +135,7 @@ export function GroupDetail() {
   const url = urls.groups.one(name);
   const loaded = useApi<Group>(url);
   const identities = useApi<AuthIdentity[]>(urls.identities.expanded).data ?? [];
-  const members = identities.filter((one) => one.groups.includes(name)).map(nameOf);
+  const members = identities.filter((identity) => identity.groups.includes(name)).map(nameOf);
   const mayEdit = onServer("can_edit_groups");
   const remove = async () => {
     await call("DELETE", url);
@@ -161,7 +161,7 @@ export function GroupDetail() {
         loaded.data &&
         onServer("can_delete_groups") && (
           <Delete noun="group" name={name} run={remove}>
-            Its members lose its permissions.
+            The group's members lose its permissions.
           </Delete>
         )
       }
@@ -174,7 +174,8 @@ export function GroupDetail() {
                 ["Description", description],
                 [
                   "Identities",
-                  onServer("can_view_identities") && (members.join(", ") || "None. Add one on its own page"),
+                  onServer("can_view_identities") &&
+                    (members.join(", ") || "None. To add an identity, open the identity's page"),
                 ],
                 ["Provider's groups", identity_provider_groups.join(", ") || "None"],
               ]}
@@ -198,7 +199,7 @@ export function GroupDetail() {
                         call(
                           "PUT",
                           url,
-                          { description, permissions: permissions.filter((one) => one !== row) },
+                          { description, permissions: permissions.filter((permission) => permission !== row) },
                           loaded.etag,
                         )
                       }
@@ -230,8 +231,8 @@ export function ProviderGroups() {
             searchable
             empty={
               <Empty title="No mappings yet" icon={Building2}>
-                A mapping puts everyone in a group of the provider into groups here. It needs{" "}
-                <code>oidc.groups.claim</code>.
+                A mapping gives everyone in a group of the identity provider the permissions of groups here. Mappings
+                need <code>oidc.groups.claim</code>.
               </Empty>
             }
             columns={[
@@ -273,7 +274,7 @@ function Mapping({ existing }: { existing?: ProviderGroup }) {
       done="Saved the mapping"
       run={save}
     >
-      {!existing && <Input label="Provider's group" name="name" required help="Exactly as in its tokens" />}
+      {!existing && <Input label="Provider's group" name="name" required help="Exactly as in the provider's tokens" />}
       <GroupsField initial={existing?.groups ?? []} />
     </DialogAction>
   );

@@ -133,7 +133,7 @@ export function Invite({ role = "server/viewer" }: { role?: string }) {
       run={invite}
       result={showInvitation}
     >
-      <Input label="Name" name="name" required help="What they log in with, such as alice or an email address" />
+      <Input label="Name" name="name" required help="The name for logging in, such as alice or an email address" />
       <RoleFields initial={role} />
     </DialogAction>
   );
@@ -164,7 +164,7 @@ function CreateIdentity() {
       run={create}
       result={show}
     >
-      <Input label="Name" name="name" required help="It has no access until you grant it a role" />
+      <Input label="Name" name="name" required help="The identity has no access until you grant it a role" />
       <TextArea
         label="Certificate"
         name="certificate"
@@ -243,7 +243,7 @@ function Actions({ identity }: { identity: AuthIdentity }) {
     <Action label="Unblock" icon={LockOpen} done={`Unblocked ${name}`} run={toggle} />
   ) : (
     <DialogAction label="Block" icon={Ban} kind="danger" title={`Block ${name}?`} done={`Blocked ${name}`} run={toggle}>
-      <p>All access ends at once, whatever the groups are. Open terminals are closed.</p>
+      <p>All access ends at once, regardless of the identity's groups. Open terminals are closed.</p>
     </DialogAction>
   );
   return (
@@ -259,7 +259,8 @@ function Actions({ identity }: { identity: AuthIdentity }) {
           result={showInvitation}
         >
           <p>
-            Its password and second factor are deleted, and its logins end. You get a new invitation. The roles stay.
+            The account's password and second factor are deleted, and its logins end. You get a new invitation link to
+            send. The account keeps its roles.
           </p>
         </DialogAction>
       )}
@@ -268,7 +269,7 @@ function Actions({ identity }: { identity: AuthIdentity }) {
         <Delete noun="identity" name={name} run={remove}>
           {isPerson
             ? "The person can log in again, with the roles of the provider's groups. To prevent that, block the identity instead."
-            : "It loses all access."}
+            : "The identity loses all access."}
         </Delete>
       )}
     </>

@@ -27,8 +27,8 @@ export function UpdateImage({ instance: { name, config } }: { instance: Instance
       }}
     >
       <p>
-        If the image has changed, the application is stopped and gets a snapshot and a new root file system. Unless it
-        becomes healthy, it returns to the old image.
+        If the image has changed, the application is stopped and gets a snapshot and a new root file system. If the
+        application does not become healthy, it is rolled back to the old image.
       </p>
       <Input label="Image" name="reference" required defaultValue={config["image.oci.reference"]} />
       <Check name="volumes" label="After a failure, also restore the data in its volumes" />

@@ -26,7 +26,7 @@ const pageOf = (name: string, project: string) =>
 function useProjects(): string[] {
   const { may } = useScope();
   const projects = useApi<Named[]>(urls.projects.expanded).data ?? [];
-  return projects.map((one) => one.name).filter((name) => may("create", "instances", name));
+  return projects.map((project) => project.name).filter((name) => may("create", "instances", name));
 }
 
 export function Copy({ instance }: Props) {
@@ -92,7 +92,7 @@ export function Publish({ instance }: Props) {
     if (!isActive(instance)) return from("instance", name);
     const snapshots = urls.snapshots(urls.instances.one(name));
     const snapshot = `publish-${Date.now()}`;
-    // It expires by itself if this page is closed first.
+    // The temporary snapshot expires by itself if this page is closed before the snapshot is deleted.
     await call("POST", api(snapshots.all), { name: snapshot, expires_at: new Date(Date.now() + 86_400_000) });
     try {
       await from("snapshot", `${name}/${snapshot}`);
@@ -109,10 +109,12 @@ export function Publish({ instance }: Props) {
       run={publish}
     >
       <p>
-        The image gets the files of its root disk, including any passwords and keys.
-        {isActive(instance) && " It keeps running, and the image is made from a temporary snapshot."}
+        The image gets the files of the instance's root disk, including any passwords and keys.
+        {isActive(instance) && " The instance keeps running, and the image is made from a temporary snapshot."}
       </p>
-      {may("create", "image_aliases") && <Input label="Alias" name="alias" help="A name by which to launch it" />}
+      {may("create", "image_aliases") && (
+        <Input label="Alias" name="alias" help="A name by which to launch the image" />
+      )}
       <Input label="Description" name="description" />
     </DialogAction>
   );
@@ -121,7 +123,10 @@ export function Publish({ instance }: Props) {
 /** Move an instance to another pool or project. One that runs is stopped for that, and started again. */
 async function relocate(instance: Instance, to: { pool?: string; project?: string }): Promise<void> {
   const wasActive = isActive(instance);
-  if (wasActive && instance.ephemeral) throw new Error("It is ephemeral, so the stop would delete it. Copy it instead");
+  if (wasActive && instance.ephemeral)
+    throw new Error(
+      "The instance is ephemeral, so stopping it for the move would delete it. Copy the instance instead",
+    );
   await withUndo(async (undo) => {
     if (wasActive) {
       await setPower(instance, "stop");
@@ -135,7 +140,8 @@ async function relocate(instance: Instance, to: { pool?: string; project?: strin
   );
 }
 
-const Restart = ({ instance }: Props) => isActive(instance) && <p>It is shut down for this, and then started again.</p>;
+const Restart = ({ instance }: Props) =>
+  isActive(instance) && <p>The instance is shut down for the move, and then started again.</p>;
 
 export function ChangePool({ instance, pools }: Props & { pools: string[] }) {
   if (!pools.length) return null;
@@ -152,7 +158,7 @@ export function ChangePool({ instance, pools }: Props & { pools: string[] }) {
         label="To pool"
         name="pool"
         options={pools}
-        help="Its root disk and snapshots move. Attached volumes stay"
+        help="The instance's root disk and snapshots move. Attached volumes stay in their pools"
       />
       <Restart instance={instance} />
     </DialogAction>
@@ -164,7 +170,10 @@ export function ChangeProject({ instance }: Props) {
   const navigate = useNavigate();
   const projects = useProjects().filter((name) => name !== instance.project);
   const { name } = instance;
-  if (!projects.length || !["can_edit", "can_access_files", "can_delete"].every((one) => onInstance(one, name)))
+  if (
+    !projects.length ||
+    !["can_edit", "can_access_files", "can_delete"].every((entitlement) => onInstance(entitlement, name))
+  )
     return null;
   const move = async (project: string) => {
     await relocate(instance, { project });
@@ -183,7 +192,7 @@ export function ChangeProject({ instance }: Props) {
         label="To project"
         name="project"
         options={projects}
-        help="Its profiles, networks and volumes must exist there"
+        help="The instance's profiles, networks and volumes must exist in that project"
       />
       <Restart instance={instance} />
     </DialogAction>

@@ -23,7 +23,8 @@ export function useChoices() {
   const volumes = useApi<Volume[]>(seesVolumes ? api(urls.volumes.custom) : null);
   const profiles = useApi<settings.Profile[]>(mayView ? api(urls.profiles.expanded) : null);
   const isAwaited = ({ data, error }: Loaded<unknown>) => !data && !error;
-  const ready = (all: (Pool | Network)[]) => all.filter((one) => one.status === "Created").map((one) => one.name);
+  const ready = (all: (Pool | Network)[]) =>
+    all.filter((resource) => resource.status === "Created").map((resource) => resource.name);
   const restrictions = useApi<Named[]>(urls.projects.expanded).data?.find(({ name }) => name === project)?.config;
   const bridges = networks
     .filter(({ managed, type }) => !managed && type === "bridge" && settings.permits(restrictions, "devices.nic"))
@@ -31,7 +32,7 @@ export function useChoices() {
   return {
     pools: ready(pools),
     networks: [...ready(networks.filter(({ managed }) => managed)).map((name): Option => [name, name]), ...bridges],
-    volumes: volumes.data?.filter((one) => !one.name.includes("/")) ?? [],
+    volumes: volumes.data?.filter((volume) => !volume.name.includes("/")) ?? [],
     profiles: profiles.data ?? [],
     isLoading: (mayView && isAwaited(profiles)) || (seesVolumes && isAwaited(volumes)),
     restrictions,
@@ -78,8 +79,8 @@ export function SizeInput({ label, initial, name, onChange, ...rest }: SizeProps
         onChange={(event) => change(event.target.value, unit)}
       />
       <select aria-label={`Unit of ${label}`} value={unit} onChange={(event) => change(number, event.target.value)}>
-        {units.map((one) => (
-          <option key={one}>{one}</option>
+        {units.map((unit) => (
+          <option key={unit}>{unit}</option>
         ))}
       </select>
       {name && <input type="hidden" name={name} value={settings.joinSize(number, unit)} />}
@@ -138,32 +139,32 @@ export const BLANK_VARIABLE: settings.VariableRow = { name: "", value: "" };
 export function VolumeFields({
   row,
   change,
-  site,
+  context,
   pools,
-}: RowProps<settings.VolumeRow> & { site: settings.Site; pools: string[] }) {
+}: RowProps<settings.VolumeRow> & { context: settings.VolumeContext; pools: string[] }) {
   const bind = binder(row, change);
   const list = useId();
-  const pool = row.pool || site.pool;
-  const isVm = site.workload === "vm";
-  const usable = site.volumes.filter((one) => one.pool === pool && settings.isOn(one, site.member));
-  const existing = usable.find((one) => one.name === row.name.trim());
+  const pool = row.pool || context.pool;
+  const isVm = context.workload === "vm";
+  const usable = context.volumes.filter((volume) => volume.pool === pool && settings.isOn(volume, context.member));
+  const existing = usable.find((volume) => volume.name === row.name.trim());
   return (
     <div className="cells">
       <Input label="Path" required={!isVm} placeholder={isVm ? "None: a drive" : "/data"} {...bind("path")} />
-      <Input label="Volume name" list={list} placeholder={settings.defaultVolumeName(row, site)} {...bind("name")} />
+      <Input label="Volume name" list={list} placeholder={settings.defaultVolumeName(row, context)} {...bind("name")} />
       <datalist id={list}>
-        {[...new Set(usable.map((one) => one.name))].map((name) => (
+        {[...new Set(usable.map((volume) => volume.name))].map((name) => (
           <option key={name} value={name} />
         ))}
       </datalist>
       <Select
         label="Pool"
-        options={[["", site.pool || "None"], ...pools.filter((name) => name !== site.pool || name === row.pool)]}
+        options={[["", context.pool || "None"], ...pools.filter((name) => name !== context.pool || name === row.pool)]}
         {...bind("pool")}
       />
       {existing ? (
         <small>
-          It exists{settings.memberOf(existing) && ` on ${existing.location}`}, and keeps its data and size.
+          This volume exists{settings.memberOf(existing) && ` on ${existing.location}`}, and keeps its data and size.
         </small>
       ) : (
         <SizeInput label="Size" initial={row.size} placeholder="Default" onChange={(size) => change({ size })} />
@@ -246,7 +247,7 @@ export function SupervisionFields({ row, change, workload, inherited }: Supervis
                 required={required}
                 pattern="\d+(/.*)?"
                 placeholder="80/healthz"
-                help="A GET without TLS must give 2xx or 3xx"
+                help="A GET request without TLS must return a status of 2xx or 3xx"
                 {...bind("http")}
               />
             )}
@@ -258,7 +259,7 @@ export function SupervisionFields({ row, change, workload, inherited }: Supervis
                 label="Check command"
                 required={required}
                 placeholder="pg_isready"
-                help="It runs without a shell, and must exit with 0"
+                help="The command runs without a shell, and must exit with status 0"
                 {...bind("command")}
               />
             )}

@@ -118,12 +118,16 @@ function Protection({ instance, state, choices, mayEdit }: Props) {
   const status = failover ? withNote(<Badge>{failover.status}</Badge>, failover.message || origin(FAILOVER)) : "On";
   return (
     <Panel title="Protection" icon={ShieldCheck} actions={actions}>
-      {error && <Notice kind="warn">Its backups and fixed address could not be read: {error.message}</Notice>}
+      {error && (
+        <Notice kind="warn">The instance's backups and fixed address could not be read: {error.message}</Notice>
+      )}
       <Details
         items={[
           [
             "Failover",
-            isProtected ? status : isClustered && withNote("Off", `It stays down while ${instance.location} is down`),
+            isProtected
+              ? status
+              : isClustered && withNote("Off", `The instance stays down while ${instance.location} is down`),
           ],
           ["Replica", failover?.standby && <ReplicaAge status={failover} withStandby />],
           ["Fails over with", failover?.group.join(", ")],
@@ -203,7 +207,7 @@ function Settings(props: Props) {
 function EditResources({ instance }: Props) {
   const { config } = instance;
   const isVm = settings.workloadOf(instance) === "vm";
-  const help = "If empty, that of its profiles applies, or the default";
+  const help = "If empty, the value from the profiles applies, or else the default";
   return (
     <DialogAction
       label="Resources"
@@ -218,7 +222,7 @@ function EditResources({ instance }: Props) {
         label="Memory"
         name="limits.memory"
         initial={config["limits.memory"] ?? ""}
-        help={isVm ? `${help}. More than it has booted with takes effect at its next start` : help}
+        help={isVm ? `${help}. An increase beyond the amount at boot takes effect at the next start` : help}
       />
       <Select
         label="Start with its host"
@@ -274,14 +278,14 @@ function EditVariables({ instance }: Props) {
           </fields.RowList>
         )}
       </Held>
-      <small>Running programs get them at their next start.</small>
+      <small>Running programs get the new variables at their next start.</small>
     </DialogAction>
   );
 }
 
 const REMOVAL_ICONS = { Eject: Disc3, Detach: Unplug, Remove: Trash2 };
 
-/** A button that takes a device away. One of a profile is masked instead. */
+/** A button that removes a device. A device that comes from a profile is masked instead. */
 function RemoveDevice({
   instance,
   choices,
@@ -292,7 +296,9 @@ function RemoveDevice({
 }: Props & Record<"name" | "what" | "children", string> & { label: keyof typeof REMOVAL_ICONS }) {
   const isInherited =
     !Object.hasOwn(instance.devices, name) ||
-    choices.profiles.some((one) => instance.profiles.includes(one.name) && Object.hasOwn(one.devices, name));
+    choices.profiles.some(
+      (profile) => instance.profiles.includes(profile.name) && Object.hasOwn(profile.devices, name),
+    );
   return (
     <DialogAction
       label={label}
@@ -319,11 +325,11 @@ function Storage(props: Props) {
   const member = settings.memberOf(instance);
   const [rootName, root] = settings.mainDevices(instance.expanded_devices).root;
   const workload = settings.workloadOf(instance);
-  const site = { instance: instance.name, workload, pool: root.pool, member, volumes: choices.volumes };
+  const context = { instance: instance.name, workload, pool: root.pool, member, volumes: choices.volumes };
   const volumeOf = (device: Config) =>
     settings
       .namesakes(choices.volumes, device.pool, settings.volumeName(device))
-      .find((one) => settings.isOn(one, member));
+      .find((volume) => settings.isOn(volume, member));
   const sizeOf = (device: Config) => volumeOf(device)?.config.size ?? device.size ?? "";
   const placeOf = ([name, device]: Device) =>
     name === rootName
@@ -332,7 +338,7 @@ function Storage(props: Props) {
 
   const attach = (values: Values) =>
     withUndo(async (undo) => {
-      const [volume] = settings.attachmentsOf([held(values)], site);
+      const [volume] = settings.attachmentsOf([held(values)], context);
       const devices = settings.named([volume.device], instance.expanded_devices);
       await createVolume(instance, volume, undo);
       await patch(instance, { devices });
@@ -351,7 +357,7 @@ function Storage(props: Props) {
     if (isIso)
       return (
         <RemoveDevice {...props} name={name} label="Eject" what={what}>
-          Its data is kept.
+          The data is kept.
         </RemoveDevice>
       );
     return (
@@ -371,7 +377,7 @@ function Storage(props: Props) {
           <ChangePool instance={instance} pools={choices.pools.filter((pool) => pool !== root.pool)} />
         ) : (
           <RemoveDevice {...props} name={name} label="Detach" what={what}>
-            {device.source === "tmpfs:" ? "Its files are lost." : "Its data is kept."}
+            {device.source === "tmpfs:" ? "Its files are lost." : "The data is kept."}
           </RemoveDevice>
         )}
       </Menu>
@@ -384,12 +390,12 @@ function Storage(props: Props) {
           <fields.VolumeFields
             row={row}
             change={(more) => set({ ...row, ...more })}
-            site={site}
+            context={context}
             pools={choices.pools}
           />
         )}
       </Held>
-      <small>A volume that does not exist yet is created. It outlasts the instance.</small>
+      <small>A volume that does not exist yet is created. The volume remains when the instance is deleted.</small>
     </DialogAction>
   );
   const source = ([name, device]: Device) => {
@@ -411,7 +417,7 @@ function Storage(props: Props) {
   return (
     <Panel title="Storage" icon={Database} actions={mayEdit && add}>
       <Details
-        empty="It has no disks."
+        empty="The instance has no disks."
         items={disks.map((row) => [
           placeOf(row),
           withNote(source(row), notes(size(row), originText(props, row[0]))),
@@ -447,7 +453,7 @@ function Connections(props: Props) {
   return (
     <Panel title="Network" icon={Network} actions={mayEdit && actions}>
       <Details
-        empty="It is on no network."
+        empty="The instance is not connected to any network."
         items={[
           ...nics.map((nic) => nicDetail(props, nic)),
           ...devicesOf(instance, "proxy").map((proxy) => portDetail(props, proxy)),
@@ -513,7 +519,7 @@ function EditNic({ instance, choices, nic: [name, nic] }: Props & { nic: Device 
         label="Static IPv4 address"
         name="address"
         defaultValue={nic["ipv4.address"]}
-        help="If empty, the network assigns one. A change interrupts its connections"
+        help="If empty, the network assigns an address. A change interrupts the instance's connections"
       />
     </DialogAction>
   );
@@ -551,7 +557,7 @@ function portDetail(props: Props, [name, old]: Device): Detail {
         </DialogAction>
       )}
       <RemoveDevice {...props} name={name} label="Remove" what={what}>
-        The service can then no longer be reached there.
+        The service can then no longer be reached on this port.
       </RemoveDevice>
     </Menu>
   );

@@ -15,7 +15,7 @@ import { Badge, Empty, Facts, Input, Load, Page, Section, Select } from "../comp
 import { KeysForm } from "../components/keys";
 import { useNames, useParameter, useScope, useTargets } from "../context";
 
-/** Seconds between readings of the holders and of the backends' health, whose changes cause no events. */
+/** Seconds between readings of which member has each address, and of the backends' health. Neither causes events. */
 const STATE_SECONDS = 5;
 
 interface Kind {
@@ -28,7 +28,7 @@ interface Kind {
   fields: string[];
   /** The entity of the configuration keys, unless `form` has them all. */
   entity?: string;
-  /** The fields of a new one. */
+  /** The form fields for a new forward or load balancer. */
   initial?: Editable;
   form: (value: Editable, change: (fields: Editable) => void) => ReactNode;
 }
@@ -46,7 +46,7 @@ export const FORWARD: Kind = {
   noun: "forward",
   title: "Forwards",
   path: "forwards",
-  purpose: "A forward passes the connections to a fixed address on to instances.",
+  purpose: "A network forward passes the connections to a fixed address on to instances.",
   networkTypes: ["bridge", "overlay"],
   fields: ["description", "config", "ports"],
   form: (value, change) => (
@@ -205,7 +205,7 @@ export function ListenerDetail({ kind }: { kind: Kind }) {
         loaded.data &&
         may("edit", "networks") && (
           <Delete noun={kind.noun} name={address} run={remove}>
-            Its connections are closed.
+            Open connections to this address are closed.
           </Delete>
         )
       }
@@ -239,7 +239,7 @@ function BackendHealth({ url }: { url: string }) {
           id={(row) => `${row.name} ${row.protocol} ${row.port}`}
           empty={
             <Empty icon={HeartPulse} title="No backend is being checked">
-              That takes a port with a backend, and the key <code>healthcheck</code>.
+              Health checks need a port with a backend, and the key <code>healthcheck</code>.
             </Empty>
           }
           columns={[
@@ -296,7 +296,7 @@ export function ExternalAddresses() {
               <Select
                 label="Member"
                 name="member"
-                options={[["", "Any other"], ...members.filter((one) => one !== location)]}
+                options={[["", "Any other"], ...members.filter((member) => member !== location)]}
               />
             </DialogAction>
           )

@@ -138,7 +138,11 @@ export function LogIn({ server, firstError }: { server: Server; firstError: stri
 
 function CurrentUser({ server }: { server: Server }) {
   if (server.auth !== "trusted") return null;
-  return <Notice kind="warn">You are logged in as {server.auth_user_name}. This ends that login in all tabs.</Notice>;
+  return (
+    <Notice kind="warn">
+      You are logged in as {server.auth_user_name}. If you continue, that login ends in all tabs.
+    </Notice>
+  );
 }
 
 export function Invitation({ server, token }: { server: Server; token: string }) {

@@ -107,7 +107,7 @@ function NetworkFields() {
         label="Type"
         name="type"
         help={TYPES[type][1]}
-        options={(hasOwnNetworks ? ["overlay"] : Object.keys(TYPES)).map((one) => [one, TYPES[one][0]])}
+        options={(hasOwnNetworks ? ["overlay"] : Object.keys(TYPES)).map((name) => [name, TYPES[name][0]])}
         value={type}
         onChange={(event) => setType(event.target.value)}
       />
@@ -139,10 +139,10 @@ function InterfaceChoice({ type, member, suffix, devices, problem }: MemberRow &
   return (
     <Select
       {...field}
-      help={usable.length ? undefined : "It has no unused interface"}
+      help={usable.length ? undefined : "This host has no unused interface"}
       options={[
         ["", type === "bridge" ? "None: route through the host" : "Choose…"],
-        ...usable.map((one): [string, string] => [one.name, [one.name, ...one.addresses.slice(0, 1)].join(" · ")]),
+        ...usable.map((link): [string, string] => [link.name, [link.name, ...link.addresses.slice(0, 1)].join(" · ")]),
       ]}
     />
   );
@@ -312,7 +312,7 @@ export function Addresses() {
             searchable
             empty={
               <Empty icon={MapPin} title="No addresses yet">
-                Those of networks, instances and forwards appear here.
+                The addresses of networks, instances and forwards appear here.
               </Empty>
             }
             columns={[

@@ -88,7 +88,7 @@ function ChannelFields() {
         onChange={(event) => setType(event.target.value)}
       />
       {type === "webhook" ? (
-        <Input label="URL" name="webhook.url" help="It is never shown again" required {...secret} />
+        <Input label="URL" name="webhook.url" help="The URL is never shown again" required {...secret} />
       ) : (
         <>
           <Input label="To" name="email.to" help="Separate addresses with commas" required />
@@ -103,7 +103,7 @@ function ChannelFields() {
               ["none", "None (port 25)"],
             ]}
           />
-          <Input label="Port" name="smtp.port" help="Only if it is not the usual one" />
+          <Input label="Port" name="smtp.port" help="Leave empty for the standard port" />
           <Input label="User" name="smtp.username" />
           <Input label="Password" name="smtp.password" {...secret} />
         </>

@@ -34,7 +34,10 @@ const read = async <T,>(url: string, project?: string) => (await get<T>(query(ur
 export const readPrerequisites = async (project: string, pools: string[]) =>
   (await get<Prerequisites>(query(urls.prerequisites, { project, pools: pools.join(",") }))).data;
 
-/** Return an instance's protection. `use` keeps a dialog from starting with what its page has read earlier. */
+/**
+ * Return an instance's protection. `use` separates the cache entries, so that a dialog does not start with stale data
+ * that its page has read earlier.
+ */
 export function useProtection(instance: Identity, use: "page" | "dialog") {
   const { name, project } = instance;
   const { may } = useScope();
@@ -81,8 +84,9 @@ export function Problems({ problems }: { problems: Lack[] }) {
 export function FailoverCost() {
   return (
     <small>
-      A protected instance runs only with a quorum, and is killed if its member loses touch with the cluster. Except on
-      Ceph, its replica takes the same space again, and a failover loses the last seconds of writes.
+      A protected instance runs only with a quorum, and is killed if its member loses contact with the cluster, so that
+      it cannot run twice. Except on Ceph, the replica takes as much space as the instance, and a failover loses the
+      last seconds of writes.
     </small>
   );
 }
@@ -131,8 +135,8 @@ function ProtectFields({ instance, ofStack }: Props) {
       {(now) => (
         <>
           <p>
-            {ofStack ? "The stack" : instance.name} starts on another member if its own fails. It is backed up now, and
-            then daily unless it has another schedule.
+            {ofStack ? "The stack" : instance.name} starts on another member if its own member fails. It is backed up
+            now, and then daily unless it has another schedule.
           </p>
           <Others {...{ instance, ofStack, now }} />
           <Problems problems={[...now.missing.failover, ...now.missing.backups]} />
@@ -152,7 +156,7 @@ function AddressFields({ now, required }: { now: GroupProtection; required?: boo
         label="Fixed address"
         name="address"
         required={required}
-        help={`${required ? "An" : "Optional: an"} unused address of the members' subnet. It leads to the published ports, or to all ports of an instance that publishes none, wherever the instance runs. This needs an overlay network`}
+        help={`${required ? "An" : "Optional: an"} unused address of the members' subnet. The address leads to the instance's published ports on any member. If the instance publishes no port, the address leads to all ports. This needs an overlay network`}
       />
       {now.stack && (
         <Check label="Give the address the published ports of the whole stack" name="stack" defaultChecked />

@@ -13,15 +13,15 @@ import type { Step } from "../provision";
 import "./provisioning.css";
 
 /** Create a pool or a network. After a failure, the definitions that this has made are deleted. */
-export async function createOnMembers(all: string, one: string, body: object, steps: Step[]): Promise<void> {
+export async function createOnMembers(all: string, objectUrl: string, body: object, steps: Step[]): Promise<void> {
   const status = () =>
-    get<{ status: string }>(one).then(
+    get<{ status: string }>(objectUrl).then(
       ({ data }) => data.status,
       (error) => (hasStatus(error, 404) ? "" : Promise.reject(error)),
     );
   const defined = steps.length > 1 ? (await get<string[]>(all)).data : [];
   const name = (url: string) => url.split("?")[0];
-  if (defined.map(name).includes(name(one))) throw new Error("This name is taken. Choose another one");
+  if (defined.map(name).includes(name(objectUrl))) throw new Error("This name is taken. Choose another name");
   let isDefined = false;
   try {
     for (const { target, config } of steps) {
@@ -30,7 +30,7 @@ export async function createOnMembers(all: string, one: string, body: object, st
     }
   } catch (error) {
     try {
-      if (isDefined && (await status()) === "Pending") await call("DELETE", one);
+      if (isDefined && (await status()) === "Pending") await call("DELETE", objectUrl);
     } catch (cleanup) {
       throw new Error(`${messageOf(error)}. If it is listed as pending, delete it: ${messageOf(cleanup)}`);
     }
@@ -63,7 +63,7 @@ export function MemberRows({ children }: RowsProps) {
       {(all) => (
         <div className="member-rows">
           {all
-            .filter((one) => !one.roles.includes("witness"))
+            .filter((member) => !member.roles.includes("witness"))
             .map(({ server_name: name, status }) => (
               <Row
                 key={name}
@@ -85,7 +85,11 @@ export function membersOf({ form }: Values): string[] {
 
 function Row({ member, isOnline, render }: { member: string; isOnline: boolean; render: RowsProps["children"] }) {
   const { data, error } = useApi<FreeDevices>(isOnline ? query(urls.server.freeDevices, { target: member }) : null);
-  const problem = !isOnline ? "It is offline, and catches up later" : data ? "" : (error?.message ?? "Looking…");
+  const problem = !isOnline
+    ? "This member is offline, and catches up later"
+    : data
+      ? ""
+      : (error?.message ?? "Looking…");
   return (
     <div className="member-row">
       <input type="hidden" name="member" value={member} />
@@ -108,7 +112,7 @@ export function Advanced({ entity }: { entity: string }) {
 
 export const advancedOf = ({ text }: Values): Config => JSON.parse(text("advanced") || "{}");
 
-/** Offers a new pool or network to the default profile, if that has no device which `matches`. */
+/** A checkbox that adds a new pool or network to the default profile. It is shown unless a device there `matches`. */
 export function UseByDefault({ matches }: { matches: (device: Config) => boolean }) {
   const { api, may } = useScope();
   const isAllowed = may("view", "profiles") && may("edit", "profiles");
@@ -121,6 +125,6 @@ export function UseByDefault({ matches }: { matches: (device: Config) => boolean
 export async function addToProfile({ flag }: Values, profileUrl: string, devices: Devices): Promise<void> {
   if (!flag("default")) return;
   await call("PATCH", profileUrl, { devices }).catch((error) =>
-    notify("warn", `It was created, but not added to the default profile: ${messageOf(error)}`),
+    notify("warn", `The pool or network was created, but not added to the default profile: ${messageOf(error)}`),
   );
 }

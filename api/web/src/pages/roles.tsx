@@ -14,29 +14,30 @@ import { Empty, Input, Load, Select } from "../components/basics";
 import { useScope } from "../context";
 
 const PROVIDER_GROUP = "provider-group";
-/** Granting and revoking a role takes all that a permission manager has. */
+/** Granting or revoking a role needs all entitlements of a permission manager. */
 export const TO_GRANT = ["view", "create", "edit", "delete"]
   .flatMap((verb) => ["identities", "groups", "identity_provider_groups"].map((kind) => `can_${verb}_${kind}`))
   .concat("can_view_permissions");
 
-export const referenceOf = (one: AuthIdentity) => `${one.authentication_method}/${one.id}`;
-export const nameOf = (one: AuthIdentity) => one.email || one.name || one.subject || one.id.slice(0, 12);
-/** Anybody can choose such a name at the identity provider. */
-const isSelfNamed = (one: AuthIdentity) => one.authentication_method === "oidc" && !one.email;
-/** An unrestricted certificate is an administrator without them. */
-export const takesGroups = (one: AuthIdentity) => !one.type.endsWith("(unrestricted)");
+export const referenceOf = (identity: AuthIdentity) => `${identity.authentication_method}/${identity.id}`;
+export const nameOf = (identity: AuthIdentity) =>
+  identity.email || identity.name || identity.subject || identity.id.slice(0, 12);
+/** Return whether the identity's name is self-chosen at the identity provider, and so proves nothing. */
+const isSelfNamed = (identity: AuthIdentity) => identity.authentication_method === "oidc" && !identity.email;
+/** Return whether groups apply to an identity. An unrestricted certificate is an administrator without any group. */
+export const takesGroups = (identity: AuthIdentity) => !identity.type.endsWith("(unrestricted)");
 
 /** The fields `project` and `instance`, as far as an entity of this type needs them. */
 export function EntityFields({ type }: { type: string }) {
   const { project: selected, onProject, onServer } = useScope();
   const [project, setProject] = useState(selected);
-  const projects = useApi<Named[]>(urls.projects.expanded).data?.map((one) => one.name) ?? [];
+  const projects = useApi<Named[]>(urls.projects.expanded).data?.map((project) => project.name) ?? [];
   const isListed = type === "instance" && projects.includes(project) && onProject("can_view_instances", project);
   const instances = useApi<string[]>(isListed ? query(urls.instances.all, { project }) : null).data ?? [];
   const names = instances.map((url) => decodeURIComponent(url.split("?")[0].split("/").at(-1)!));
   const onChange = (event: { target: { value: string } }) => setProject(event.target.value);
   const field = { label: "Project", name: "project", required: true, value: project, onChange };
-  // Whoever manages permissions need not see their objects.
+  // A permission manager may not be allowed to list the projects and instances.
   const seesAll = onServer("can_view_projects");
   if (type === "server") return null;
   return (
@@ -88,9 +89,9 @@ function GrantFields({ initial }: { initial: string }) {
   // Users choose their own names, so the ID tells namesakes apart.
   const people = identities
     .filter(takesGroups)
-    .map((one): [string, string] => [
-      referenceOf(one),
-      `${nameOf(one)} (${isSelfNamed(one) ? "unverified name, " : ""}${one.authentication_method}/${one.id.slice(0, 12)})`,
+    .map((person): [string, string] => [
+      referenceOf(person),
+      `${nameOf(person)} (${isSelfNamed(person) ? "unverified name, " : ""}${person.authentication_method}/${person.id.slice(0, 12)})`,
     ])
     .sort((a, b) => a[1].localeCompare(b[1]));
   return (
@@ -105,7 +106,7 @@ function GrantFields({ initial }: { initial: string }) {
         onChange={(event) => setWho(event.target.value)}
       />
       {who === PROVIDER_GROUP && (
-        <Input label="Provider's group" name="group" required help="Exactly as in its tokens" />
+        <Input label="Provider's group" name="group" required help="Exactly as in the provider's tokens" />
       )}
       <RoleFields initial="project/viewer" />
     </>
@@ -163,7 +164,7 @@ export function Grants({ identity }: { identity?: AuthIdentity }) {
           searchable={!identity}
           empty={
             <Empty title="No role has been granted" icon={ShieldCheck}>
-              {!identity && "A new user has no access until then."}
+              {!identity && "A new user has no access until you grant a role."}
             </Empty>
           }
           columns={[

@@ -44,7 +44,7 @@ function usePoolSpace(pool: Pool) {
   const { api, isClustered } = useScope();
   const offline = useLive((live) => live.health)?.offline ?? [];
   const driver = useDrivers()?.find(({ name }) => name === pool.driver);
-  const members = isClustered && !driver?.shared ? pool.locations.filter((one) => !offline.includes(one)) : [""];
+  const members = isClustered && !driver?.shared ? pool.locations.filter((member) => !offline.includes(member)) : [""];
   const results = useQueries({
     queries: members.map((target) => {
       const url = api(urls.pools.resources(pool.name), { target });
@@ -181,7 +181,7 @@ function PoolFields({ drivers }: { drivers: StorageDriver[] }) {
         </MemberRows>
       )}
       {driver.takes_disk && (
-        <small>Only blank disks are listed: one with partitions or a file system is never erased.</small>
+        <small>Only blank disks are listed. A disk with partitions or a file system is never erased.</small>
       )}
       {/* Its key withdraws the consent when the disks change. A disk without a signature can still hold data. */}
       {erased && <Check key={erased} label={`Format ${erased}, and erase everything there`} required />}
@@ -210,14 +210,14 @@ function PlaceChoice({
   const name = `detail/${member}`;
   // The server's automatic size is meant for sparse files. Reserving it could fill the host's disk.
   const size = driver.preallocates
-    ? { required: true, defaultValue: 10, help: "Reserved at once. It can grow later" }
+    ? { required: true, defaultValue: 10, help: "The space is reserved at once. The pool can grow later" }
     : { placeholder: "Automatic" };
   return (
     <>
       <Select
         label={`Storage${suffix}`}
         name={`place/${member}`}
-        help={isDirectory ? undefined : problem || (disks.length ? undefined : "It has no blank disk")}
+        help={isDirectory ? undefined : problem || (disks.length ? undefined : "This host has no blank disk")}
         options={[
           [OWN, isDirectory ? "In the state directory" : "A file in the state directory"],
           ...disks,
@@ -274,7 +274,7 @@ export function PoolDetail() {
       subtitle={pool && `Storage pool with the driver ${pool.driver}`}
       entity="storage-pool"
       fields={["description", "config"]}
-      consequence="Its storage is released on every member."
+      consequence="The pool's storage is freed on every member."
     />
   );
 }
@@ -338,11 +338,11 @@ function VolumeUsage({ pool, volume }: VolumeProps) {
 /** The fields for the pool and the member of a volume. A shared pool needs no member. */
 function Destination({ project, pool = "", member = "" }: { project: string; pool?: string; member?: string }) {
   const pools = (useApi<Pool[]>(query(urls.pools.expanded, { project })).data ?? []).filter(
-    (one) => one.status !== "Pending",
+    (pool) => pool.status !== "Pending",
   );
   const targets = useTargets();
   const [wanted, setPool] = useState(pool);
-  const chosen = pools.find((one) => one.name === wanted) ?? pools[0];
+  const chosen = pools.find((pool) => pool.name === wanted) ?? pools[0];
   const isShared = useDrivers()?.some((driver) => driver.name === chosen?.driver && driver.shared);
   return (
     <>
@@ -350,7 +350,7 @@ function Destination({ project, pool = "", member = "" }: { project: string; poo
         label="Pool"
         name="pool"
         required
-        options={pools.map((one) => one.name)}
+        options={pools.map((pool) => pool.name)}
         value={chosen?.name ?? ""}
         onChange={(event) => setPool(event.target.value)}
       />
@@ -358,7 +358,10 @@ function Destination({ project, pool = "", member = "" }: { project: string; poo
         <Select
           label="Member"
           name="target"
-          options={[["", member ? `${member}, as before` : "This member"], ...targets.filter((one) => one !== member)]}
+          options={[
+            ["", member ? `${member}, as before` : "This member"],
+            ...targets.filter((target) => target !== member),
+          ]}
         />
       )}
     </>
@@ -408,8 +411,8 @@ function TransferFields({ pool, volume, name, mayLeave = true }: VolumeProps & {
   const { may, project: own } = useScope();
   const [project, setProject] = useState(own);
   const others = (useApi<Named[]>(urls.projects.expanded).data ?? [])
-    .map((one) => one.name)
-    .filter((one) => mayLeave && one !== own && may("create", "storage_volumes", one));
+    .map((project) => project.name)
+    .filter((name) => mayLeave && name !== own && may("create", "storage_volumes", name));
   return (
     <>
       <Input label="Name" name="name" defaultValue={name} required />
@@ -468,7 +471,9 @@ function MoveVolume({ pool, volume }: VolumeProps) {
       run={move}
     >
       {!!volume.used_by.length && (
-        <Notice kind="warn">It is attached. To go to another member or project, it must be detached first.</Notice>
+        <Notice kind="warn">
+          This volume is attached to an instance. Detach the volume before you move it to another member or project.
+        </Notice>
       )}
       <TransferFields pool={pool} volume={volume} name={volume.name} mayLeave={may("delete", "storage_volumes")} />
     </DialogAction>
