@@ -455,7 +455,7 @@ def pull(target: Target, yes: bool, services: tuple[str, ...]) -> None:
         confirm(project.client, "Pull the stack's images?", yes, is_routine=True)
     for reference, names in users.items():
         outdated = ", ".join(names[instance] for instance in executor.pull(project, site, reference, names))
-        echo(f"Pulled {reference}" + (outdated and f'. To update {outdated}, run "lxd-node compose up"'))
+        echo(f"Pulled {reference}" + (outdated and f'. The next "lxd-node compose up" updates {outdated}'))
 
 
 @click.command()

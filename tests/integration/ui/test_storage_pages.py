@@ -288,7 +288,7 @@ def test_restore_dialog_offers_the_whole_stack(
     expect(ui.field("New name")).to_have_value("shop-copy")
     expect(dialog).to_contain_text("The copy gets no fixed address")
     ui.fill({"How": "replace"}, dialog)
-    expect(dialog).to_contain_text("This restores shop-db, shop-web from one moment")
+    expect(dialog).to_contain_text("This restores shop-db, shop-web from the same point in time")
     check(ui)
     dialog.get_by_role("button").last.click()
     expect(dialog.get_by_role("listitem")).to_contain_text([f"Overwrite instance {name}" for name in names])
