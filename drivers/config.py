@@ -8,6 +8,7 @@ import ipaddress
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from difflib import get_close_matches
 from functools import cached_property
 
 from lxdnode.drivers.errors import with_remedy
@@ -16,6 +17,8 @@ Check = Callable[[str], None]
 HIDDEN = "(hidden)"
 """What is shown in place of a secret."""
 
+_LONGEST_TYPO = 100
+"""Characters of an unknown key that are compared with the known keys. A client can send a key of any length."""
 _TRUE = frozenset({"true", "1", "yes", "on"})
 _FALSE = frozenset({"false", "0", "no", "off"})
 _DIGITS = re.compile(r"(\d{1,30})(.*)", re.DOTALL)
@@ -500,12 +503,18 @@ class Table:
             reason = next((f". {feature} is not supported" for feature in features), "")
             if reason and not value:
                 return
-            raise InvalidKey(self._unknown.format(key=name, owner=owner) + reason)
+            raise InvalidKey(self._unknown.format(key=name, owner=owner) + (reason or self._suggestion(name)))
         try:
             key.kind(value)
         except ValueError as error:
             reason = str(error).replace(f'"{value}"', HIDDEN) if key.secret else str(error)
             raise InvalidKey(self._invalid.format(key=name, owner=owner, error=reason)) from None
+
+    def _suggestion(self, name: str) -> str:
+        """Return the end of the error message for an unknown key that looks like a typing error, or ""."""
+        names = [key.name for key in self._keys if "*" not in key.name]
+        similar = get_close_matches(name[:_LONGEST_TYPO], names, n=1, cutoff=0.9)
+        return f'. Did you mean "{similar[0]}"?' if similar else ""
 
     def validate(self, config: Mapping[str, str], owner: str = "") -> None:
         """Validate all keys of a configuration, in sorted order so that the first error is deterministic."""

@@ -167,6 +167,8 @@ def main() -> None:
         sys.exit(_EXIT_BEHIND if error.code == _PRECONDITION else _EXIT_FAILED)
     except click.ClickException as error:
         show_error(error)
+        if isinstance(error, click.NoSuchCommand) and error.ctx:
+            echo(mistakes.list_subcommands(error.ctx), err=True)
         sys.exit(error.exit_code)
     except (click.Abort, KeyboardInterrupt) as error:
         # click turns SIGINT into Abort too.

@@ -11,6 +11,7 @@ from urllib.parse import quote, urlencode
 
 import click
 
+from lxdnode.drivers.suggestions import shell_command
 from lxdnode.node.cli import application_spec, lxc, protect
 from lxdnode.node.cli.application_spec import Devices, Port, Volume
 from lxdnode.node.cli.arguments import parse_settings, project_option, report_change
@@ -48,7 +49,7 @@ def parse_volume(text: str, pool: str) -> Volume:
     if not _VOLUME_NAME.fullmatch(name):
         raise ValueError(
             f'"{name}" is not a volume name. To mount a directory of the host, launch with --no-start, '
-            'and then use "lxd-node config device add"'
+            "and then run: lxd-node config device add NAME data disk source=DIRECTORY path=PATH"
         )
     options = set(rest[1].split(",")) if rest[1:] else set()
     if not options <= _VOLUME_OPTIONS or {"ro", "rw"} <= options:
@@ -191,7 +192,13 @@ def launch(
         if port.is_for(address)
     ]
     with launcher.undo:
-        launcher.create(body, devices, mounts, target)
+        try:
+            launcher.create(body, devices, mounts, target)
+        except ApiError as error:
+            if name != reference and ("/" in name or launcher.has_alias(name)):
+                swapped = shell_command("lxd-node launch", name, reference)
+                raise ApiError(f"{error}\nThe image comes before the name. Did you mean: {swapped}") from None
+            raise
         outcome = f"Created {name}" if no_start else launcher.start()
         operation = protects and protect.begin(client, project, name, {"address": address, "ports": forwarded})
         launcher.undo.pop_all()

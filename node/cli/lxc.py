@@ -162,8 +162,8 @@ def _get(line: CommandLine, path: str) -> Any:
 
 def name_is_taken(name: str) -> ApiError:
     """Return the error for launching an instance whose name is in use. It replaces LXD's unclear text from the API."""
-    start = shell_command("lxd-node start", name)
-    return ApiError(f"An instance named {name} already exists. Choose another name, or start it with: {start}")
+    info = shell_command("lxd-node info", name)
+    return ApiError(f"An instance named {name} already exists. Choose another name, or look at it with: {info}")
 
 
 def _check_new_name(line: CommandLine) -> None:

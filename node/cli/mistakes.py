@@ -11,7 +11,7 @@ import click
 
 from lxdnode.drivers.suggestions import quote_word, shell_command
 from lxdnode.node.cli import remotes
-from lxdnode.node.cli.lxc import CommandLine, end_of_name
+from lxdnode.node.cli.lxc import SUBCOMMANDS, CommandLine, end_of_name
 from lxdnode.node.cli.overview import SUMMARIES
 
 _COMMANDS = {
@@ -26,14 +26,16 @@ _COMMANDS = {
     "enter|shell|ssh": "lxd-node exec NAME -- sh",
     "attach": "lxd-node console NAME",
     "inspect": "lxd-node config show NAME --expanded",
-    "stats|top": "lxd-node info NAME",
+    "stats": "lxd-node list --columns nsmu",
+    "top": "lxd-node exec NAME -- ps",
     "set": "lxd-node config set NAME KEY=VALUE",
-    "resize": "lxd-node config device override NAME root size=20GiB",
+    "resize": "lxd-node config device override NAME root size=TOTAL_SIZE, for example size=20GiB",
     "port": "lxd-node config device show NAME",
     "cp|push": "lxd-node file push FILE NAME/PATH",
     "clone": "lxd-node copy NAME NEW_NAME",
     "migrate|mv": "lxd-node move NAME --target MEMBER",
-    "rollback": "lxd-node restore NAME SNAPSHOT",
+    "rollback|snapshot restore|snapshot rollback": "lxd-node restore NAME SNAPSHOT",
+    "snapshot create": "lxd-node snapshot NAME SNAPSHOT",
     "vzdump|dump": "lxd-node backup run NAME",
     "images": "lxd-node image list",
     "rmi": "lxd-node image delete IMAGE",
@@ -52,9 +54,15 @@ _COMMANDS = {
     "network connect": "lxd-node network attach NETWORK NAME",
     "image inspect": "lxd-node image info IMAGE",
     "image pull": "lxd-node pull IMAGE",
+    "system prune|image prune|prune": "lxd-node image list, and then: lxd-node image delete IMAGE",
     "system|df": "lxd-node usage",
-    "listsnapshot": "lxd-node info NAME",
-    "delsnapshot": "lxd-node delete NAME/SNAPSHOT",
+    "container": "lxd-node list. The commands for instances need no such word before them",
+    "save|image save": "lxd-node image export IMAGE",
+    "load|image load": "lxd-node image import FILE --alias IMAGE",
+    "tag|image tag": "lxd-node image alias create ALIAS FINGERPRINT",
+    "network disconnect": "lxd-node network detach NETWORK NAME",
+    "listsnapshot|snapshots|snapshot list|snapshot ls": "lxd-node info NAME",
+    "delsnapshot|snapshot delete|snapshot rm": "lxd-node delete NAME/SNAPSHOT",
     "events": "lxd-node monitor",
     "ha": "lxd-node protect NAME",
     "cluster create|cluster init": "lxd-node init",
@@ -80,20 +88,43 @@ _LAUNCH_OPTIONS = {
     "--mount": "Write: --volume NAME:PATH",
     "--net": "Write: --network NETWORK",
     "--node": "Write: --target MEMBER",
+    "--label|-l": "Write: -c user.NAME=VALUE",
+    "--privileged": "Write: -c security.privileged=true",
 }
+_STOP_OPTIONS = {"-t|--time": "Write: --timeout SECONDS"}
 _OPTIONS = {
     "launch": _LAUNCH_OPTIONS,
-    "exec": {"-it|-ti|-i": "A terminal is attached by itself. Run: lxd-node exec NAME -- COMMAND"},
-    "list": {"-a|--all": "Stopped instances are always listed. Run: lxd-node list"},
+    "exec": {
+        "-it|-ti|-i": "A terminal is attached by itself. Run: lxd-node exec NAME -- COMMAND",
+        "-u": "Commands run as root. For another user, write: --user NUMBER",
+        "-w|--workdir": "Write: --cwd DIRECTORY",
+        "-e": "Write: --env NAME=VALUE",
+    },
+    "list": {
+        "-a|--all": "Stopped instances are always listed. Run: lxd-node list",
+        "--filter": "Run, for example: lxd-node list status=running",
+    },
+    "stop": _STOP_OPTIONS,
+    "restart": _STOP_OPTIONS,
+    "snapshot": {"--name|--snapname": "Run: lxd-node snapshot NAME SNAPSHOT"},
+    "export": {"-o|--output": "Run: lxd-node export NAME FILE"},
+    "network create": {
+        "--subnet|--gateway": "Give the gateway with the subnet's length, for example: ipv4.address=10.50.0.1/24",
+        "-d|--driver": "Write, for example: --type overlay",
+    },
+    "storage volume": {"--size": "Write, for example: size=10GiB"},
     "logs": {"--tail|-n": "Run, for example: lxd-node logs NAME | tail -n 20"},
 }
-"""The advice for the options that a command lacks, by command."""
+"""The advice for the options that a command lacks, by command or by command and subcommand."""
 
 _TAKE_SIZES = ("launch", "config", "profile", "project", "storage", "copy", "move")
 _SHORT_SIZE = re.compile(
-    r"(?:^|\0|\0root,)(limits\.memory|limits\.disk|(?:volume\.)?size)[=\0](\d+)([kmgtKMGT])(?=\0|$)"
+    r"(?:^|\0|\0root,)(limits\.memory|limits\.disk|(?:volume\.)?size)[=\0](\d+[kmgtKMGT]|[1-9]\d{0,4})(?=\0|$)"
 )
-"""Matches in words that are joined by NUL, so that the text within another key's value is left alone."""
+"""A size with an abbreviated unit, or without a unit and too small to be meant as bytes.
+
+It matches in words that are joined by NUL, so that the text within another key's value is left alone.
+"""
 _PORTS = re.compile(r"(?:.*:)?[\d-]+:[\d-]+(?:/\w+)?")
 _SCP_LOCATION = re.compile(r"(?:sftp:)?(?P<login>[\w.-]+@[\w.-]+):(?P<path>[^@]*)")
 
@@ -104,8 +135,33 @@ def check(line: CommandLine) -> None:
         raise click.UsageError(advice)
 
 
+def list_subcommands(context: click.Context) -> str:
+    """Return the usage of each subcommand of a command group, for a user who has typed one that does not exist."""
+    group = context.command
+    assert isinstance(group, click.Group)
+    lines = ["The commands are:"]
+    for name in group.list_commands(context):
+        command = group.get_command(context, name)
+        if command and not command.hidden:
+            pieces = command.collect_usage_pieces(click.Context(command, context))
+            arguments = (piece for piece in pieces if piece not in ("[OPTIONS]", "[REMOTE:]"))
+            lines.append(" ".join([f"  {context.command_path}", name, *arguments]))
+    lines += (f"  {context.command_path} {name}" for name in SUBCOMMANDS.get(group.name or "", ()))
+    return "\n".join(lines)
+
+
 def _is_remote(name: str) -> bool:
     return name in remotes.read_configuration().remotes
+
+
+def _advice_on_options(line: CommandLine, before_arguments: list[str]) -> Iterator[str]:
+    command = line.names[0] if line.names[0] in _OPTIONS else " ".join(line.names[:2])
+    given = {*line.options, *before_arguments}
+    for habits, advice in _OPTIONS.get(command, {}).items():
+        for option in habits.split("|"):
+            is_device = option == "-d" and "=" in line.options.get(option, "")  # As in `lxc launch -d root,size=5GiB`.
+            if option in given and not is_device:
+                yield f'"lxd-node {command}" has no option {option}. {advice}'
 
 
 def _advice(line: CommandLine) -> Iterator[str]:
@@ -129,14 +185,13 @@ def _advice(line: CommandLine) -> Iterator[str]:
                 )
     if command == "launch" and _PORTS.fullmatch(ports := line.options.get("-p", "")):
         yield f"-p names a profile. To publish a port, write: --publish {quote_word(ports)}"
-    for habits, advice in _OPTIONS.get(command, {}).items():
-        for option in habits.split("|"):
-            is_device = option == "-d" and "=" in line.options.get(option, "")  # As in `lxc launch -d root,size=5GiB`.
-            if option in line.options and not is_device:
-                yield f'"lxd-node {command}" has no option {option}. {advice}'
+    if wrong_options := list(_advice_on_options(line, before_arguments)):
+        yield "\n".join(wrong_options)
     if command in _TAKE_SIZES and (size := _SHORT_SIZE.search("\0".join(before_arguments))):
-        key, number, unit = size.groups()
-        yield f'The size "{number}{unit}" needs a complete unit. Write: {key}={number}{unit.upper()}iB'
+        key, value = size.groups()
+        if value.isdigit():
+            yield f"Without a unit, {value} means {value} bytes. Write: {key}={value}MiB or {key}={value}GiB"
+        yield f'The size "{value}" needs a complete unit. Write: {key}={value.upper()}iB'
     match line.names:
         case ["shutdown", name] if line.words[1:2] == [name]:
             yield f'"shutdown" stops the whole server. For an instance, run: {shell_command("lxd-node stop", name)}'
@@ -144,6 +199,8 @@ def _advice(line: CommandLine) -> Iterator[str]:
             yield f'"status" is about the whole cluster. For an instance, run: {shell_command("lxd-node info", name)}'
         case ["init", image, *_] if line.words[1:2] == [image]:
             yield '"init" sets up a server. To create an instance, run: lxd-node launch IMAGE NAME --no-start'
+        case ["export", _name, destination] if "://" in destination:
+            yield '"export" writes only local files. For off-site backups, run: lxd-node backup target add --help'
         case ["config", "set", _name, setting, *_] if setting.partition("=")[0] == "onboot":
             yield "There is no key onboot. Write: boot.autostart=true"
         case ["backup", "target", "add", _name, location, *_] if scp := _SCP_LOCATION.fullmatch(location):

@@ -133,8 +133,9 @@ def key(message: str, prefix: str = "Invalid config: ", **config: str) -> ErrorC
     ),
     *(
         key(f"Unknown configuration key: {name}", **{name: "1"})
-        for name in ("", "no.such", "limits", "user", "limits.memory.", "volatile.no.such")
+        for name in ("", "no.such", "limits", "user", "volatile.no.such")
     ),
+    key('Unknown configuration key: limits.memory.. Did you mean "limits.memory"?', **{"limits.memory.": "1"}),
     ErrorCase(
         "POST",
         "/1.0/profiles",

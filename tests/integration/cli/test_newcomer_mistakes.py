@@ -47,6 +47,16 @@ MISTAKES = {
     "rollback web snap0": "lxd-node restore NAME SNAPSHOT",
     "cluster create prod": "lxd-node init",
     "backup create web": "lxd-node backup run NAME",
+    "backup web": "lxd-node backup run",
+    "launch 127.0.0.1:1/site busybox": "The image comes before the name",
+    "exec -u root web id": "--user NUMBER",
+    "exec -e A=b web env": "--env NAME=VALUE",
+    "network create backend --subnet 10.50.0.0/24": "ipv4.address=",
+    "config set web limits.memory 2048": "limits.memory=2048MiB",
+    "config set web limit.cpu=2": 'Did you mean "limits.cpu"',
+    "snapshot create web before": "lxd-node snapshot NAME SNAPSHOT",
+    "export web s3://backups/web.tar.gz": "lxd-node backup target add",
+    "launch busybox site --memory 512m --cpus 2": "-c limits.cpu=2",
     "backup target add nas backup@nas:/srv/backups": "sftp://backup@nas/srv/backups",
 }
 """A part of the advice for each command line. test_zfs_datasets.py has the zpool that holds other datasets."""
