@@ -180,7 +180,8 @@ def launch(
         raise click.UsageError(
             f'"{reference}" is an alias from "lxd-node image list", but this command would download {download}. '
             f"If you want the download, write {download}. To use the alias, leave out --publish, --volume, --env, "
-            "--protect, --pool and the arguments, and name a remote with --remote"
+            "--protect, --pool and the arguments, and name a remote with --remote. "
+            "You can then set a variable with: -c environment.NAME=VALUE"
         )
     if protects:
         if problems := protect.failover_problems(client, project, [pool]):

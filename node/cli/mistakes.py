@@ -106,7 +106,12 @@ _OPTIONS = {
     },
     "stop": _STOP_OPTIONS,
     "restart": _STOP_OPTIONS,
-    "snapshot": {"--name|--snapname": "Run: lxd-node snapshot NAME SNAPSHOT"},
+    "snapshot": {
+        "--name|--snapname|--description": "A snapshot has only a name. Run: lxd-node snapshot NAME SNAPSHOT",
+        "--vmstate": "Write: --stateful",
+    },
+    "delete": {"--purge|--volumes": "Custom volumes are deleted separately. Run: lxd-node delete NAME"},
+    "copy": {"--full|--name": "Run: lxd-node copy NAME NEW_NAME"},
     "export": {"-o|--output": "Run: lxd-node export NAME FILE"},
     "network create": {
         "--subnet|--gateway": "Give the gateway with the subnet's length, for example: ipv4.address=10.50.0.1/24",
@@ -125,6 +130,8 @@ _SHORT_SIZE = re.compile(
 
 It matches in words that are joined by NUL, so that the text within another key's value is left alone.
 """
+_CONFIG_COMMANDS = frozenset("device edit get metadata set show template trust uefi unset".split())
+_UNDERSCORES = re.compile(r"[\w-]*_[\w-]*")
 _PORTS = re.compile(r"(?:.*:)?[\d-]+:[\d-]+(?:/\w+)?")
 _SCP_LOCATION = re.compile(r"(?:sftp:)?(?P<login>[\w.-]+@[\w.-]+):(?P<path>[^@]*)")
 
@@ -199,7 +206,12 @@ def _advice(line: CommandLine) -> Iterator[str]:
             yield f'"status" is about the whole cluster. For an instance, run: {shell_command("lxd-node info", name)}'
         case ["init", image, *_] if line.words[1:2] == [image]:
             yield '"init" sets up a server. To create an instance, run: lxd-node launch IMAGE NAME --no-start'
-        case ["export", _name, destination] if "://" in destination:
+        case ["config", name] if name not in _CONFIG_COMMANDS:
+            show = shell_command("lxd-node config show", name)
+            yield f'"config" needs a subcommand, such as show or set. For example, run: {show}'
+        case ["launch" | "rename" | "copy", _source, name] if _UNDERSCORES.fullmatch(name):
+            yield f"The name of an instance cannot contain underscores. Write: {quote_word(name.replace('_', '-'))}"
+        case ["export", _name, destination] if "://" in destination or _SCP_LOCATION.fullmatch(destination):
             yield '"export" writes only local files. For off-site backups, run: lxd-node backup target add --help'
         case ["config", "set", _name, setting, *_] if setting.partition("=")[0] == "onboot":
             yield "There is no key onboot. Write: boot.autostart=true"

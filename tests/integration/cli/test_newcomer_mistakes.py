@@ -57,6 +57,11 @@ MISTAKES = {
     "snapshot create web before": "lxd-node snapshot NAME SNAPSHOT",
     "export web s3://backups/web.tar.gz": "lxd-node backup target add",
     "launch busybox site --memory 512m --cpus 2": "-c limits.cpu=2",
+    "config web": "lxd-node config show web",
+    "snapshot web before --description text": "lxd-node snapshot NAME SNAPSHOT",
+    "export web root@nas:/backups/web.tar.gz": "lxd-node backup target add",
+    "launch busybox site -e A=b": "-c environment.NAME=VALUE",
+    "launch busybox my_site": "Write: my-site",
     "backup target add nas backup@nas:/srv/backups": "sftp://backup@nas/srv/backups",
 }
 """A part of the advice for each command line. test_zfs_datasets.py has the zpool that holds other datasets."""
