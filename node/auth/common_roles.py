@@ -84,7 +84,7 @@ def list_holders(view: View) -> Iterator[Holder]:
 
 
 def list_grants(view: View) -> Iterator[Grant]:
-    """Yield each common role that a group gives to one of its direct members."""
+    """Yield each role in `ROLES` that an identity, or a mapped group of the identity provider, has through a group."""
     for holder in list_holders(view):
         for group in filter(None, (view.get(GROUPS, id) for id in holder.groups)):
             for permission in group.permissions:

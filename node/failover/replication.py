@@ -460,7 +460,10 @@ class Replication:
             yield
 
     async def replicate_for_move(self, transfer: Transfer, volumes: Collection[str]) -> float:
-        """Replicate volumes to the target of a move. The move must have locked the instances and the volumes."""
+        """Replicate volumes to the target of a move, and return the Unix time at which their data was captured.
+
+        The move must have locked the instances and the volumes.
+        """
         node = self._node
 
         async def attempt(in_full: Collection[str]) -> float:

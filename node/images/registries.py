@@ -17,7 +17,7 @@ _MAX_SIZE = 64 << 10
 
 def _check(registry: Registry) -> None:
     if len(registry.username) + len(registry.secret) + len(registry.certificate) > _MAX_SIZE:
-        raise Invalid(f"The credentials and the certificate of a registry may have at most {_MAX_SIZE} bytes")
+        raise Invalid(f"The credentials and the certificate of a registry may have at most {_MAX_SIZE} bytes in total")
     if bool(registry.username) != bool(registry.secret) or ":" in registry.username:
         raise Invalid("A login to a registry needs a user name without a colon, and a password")
     if "PRIVATE KEY" in registry.certificate:

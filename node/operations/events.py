@@ -96,7 +96,7 @@ class Listener:
     def select(self, message: dict[str, Any], author: str = "") -> dict[str, Any] | None:
         """Return an event in the form that this listener may see, or None if the event is hidden from the listener.
 
-        Log messages, and notices of missing events, belong to no project.
+        Log messages and notices of missing events have no project, so the listener's project filter does not hide them.
 
         Args:
             author: The creator of the operation, for an operation event. Other members need it for their own listeners.

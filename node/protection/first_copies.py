@@ -88,7 +88,8 @@ class FirstCopies:
         """Back up the newly protected instances to each backup target that has no good backup of them.
 
         Args:
-            may_repeat: The client may start backups. Otherwise only a backup that is pending anyway is brought forward.
+            may_repeat: Whether to also run the backups that are overdue or have failed. That needs the client's
+                permission to start backups. Otherwise only the pending backups are run.
         """
 
         def is_due(coverage: Coverage) -> bool:

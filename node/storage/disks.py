@@ -193,7 +193,10 @@ def not_found(view: View, disk: Disk) -> NotFound:
 
 
 def is_moving(holder: Action | None, *, is_shared: bool) -> bool:
-    """Return whether the action that holds a volume's lock is a move, so that further writes would be lost."""
+    """Return whether the action that holds a volume's lock moves its data, so that further writes would be lost.
+
+    A move to another member moves no data if the members share the pool (`is_shared`).
+    """
     return holder is Action.MOVE_TO_POOL or (holder is Action.MOVE and not is_shared)
 
 

@@ -196,8 +196,8 @@ def chosen_for_copy(view: View, config: Mapping[str, str]) -> Config:
 
     These are the keys whose values differ from those of the source instance.
 
-    The result is empty if the source is on another server. Identifying settings (`TRAITS`) are never returned, because
-    the source may have given one up during the refresh.
+    The result is empty if the source is on another server. Identifying settings (`TRAITS`) are never returned. The
+    source may have lost such a setting during the refresh, and the old value would then look like an override.
     """
     sources = holders(view, config.get(UUID, "")).values()
     return {

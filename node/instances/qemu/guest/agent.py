@@ -82,9 +82,9 @@ class Agent:
         self._seen_at = trio.current_time()
 
     def expect_replug(self) -> None:
-        """Make new connections to the agent wait until the guest has detected its re-added vsock device.
+        """Make new connections to the agent retry for a while, because the vsock device has been added again.
 
-        No event signals that moment.
+        No event signals when the guest has detected the device.
         """
         self._retry_until = trio.current_time() + scaled_timeout(_REPLUG_SECONDS)
 
