@@ -177,11 +177,16 @@ def launch(
         raise lxc.name_is_taken(name)
     download = body["source"]["alias"]
     if download != reference and launcher.has_alias(reference):  # A stranger may own that name in the registry.
+        options = {"--publish": publish, "--volume": volumes, "--env": env, "--protect": protects}
+        later = "".join(
+            f"\nInstead of {option}, then run: {lxc.command_instead_of(option, name)}"
+            for option, value in options.items()
+            if value
+        )
         raise click.UsageError(
             f'"{reference}" is an alias from "lxd-node image list", but this command would download {download}. '
             f"If you want the download, write {download}. To use the alias, leave out --publish, --volume, --env, "
-            "--protect, --pool and the arguments, and name a remote with --remote. "
-            "You can then set a variable with: -c environment.NAME=VALUE"
+            f"--protect, --pool and the arguments, and name a remote with --remote{later}"
         )
     if protects:
         if problems := protect.failover_problems(client, project, [pool]):

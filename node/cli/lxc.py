@@ -176,21 +176,25 @@ def _check_new_name(line: CommandLine) -> None:
     raise name_is_taken(line.names[2])
 
 
+def command_instead_of(option: str, name: str) -> str:
+    """Return the command that does for the existing instance `name` what an option of our `launch` would have done."""
+    device = shell_command("lxd-node config device add", name)
+    protect = shell_command("lxd-node protect", name)
+    commands = {
+        "--publish": f"{device} http proxy listen=tcp:0.0.0.0:HOST_PORT connect=tcp:127.0.0.1:PORT",
+        "--env": shell_command("lxd-node config set", name, "environment.NAME=VALUE"),
+        "--protect": protect,
+        "--address": f"{protect} --address ADDRESS",
+    }
+    return commands.get(option, f"{device} data disk pool=POOL source=VOLUME path=PATH")
+
+
 def _launch_words(line: CommandLine, image: str) -> list[str]:
     if unknown := sorted(line.options.keys() & _APPLICATION_OPTIONS):
-        name = line.names[2] if line.names[2:] else "NAME"
-        device = shell_command("lxd-node config device add", name)
-        protect = shell_command("lxd-node protect", name)
-        instead = {
-            "--publish": f"{device} http proxy listen=tcp:0.0.0.0:HOST_PORT connect=tcp:127.0.0.1:PORT",
-            "--env": shell_command("lxd-node config set", name, "environment.NAME=VALUE"),
-            "--protect": protect,
-            "--address": f"{protect} --address ADDRESS",
-        }
         option = unknown[0]
         if option == "--pool":
             raise click.UsageError(f'For the image "{image}", write --storage instead of --pool')
-        command = instead.get(option, f"{device} data disk pool=POOL source=VOLUME path=PATH")
+        command = command_instead_of(option, line.names[2] if line.names[2:] else "NAME")
         raise click.UsageError(
             f'{option} works only with an image from a Docker registry, which "{image}" is not. '
             f"Launch the instance without {option}, and then run: {command}"

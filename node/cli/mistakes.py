@@ -131,6 +131,8 @@ _SHORT_SIZE = re.compile(
 It matches in words that are joined by NUL, so that the text within another key's value is left alone.
 """
 _CONFIG_COMMANDS = frozenset("device edit get metadata set show template trust uefi unset".split())
+_PROXMOX_KEYS = {"onboot": "boot.autostart=true", "cores": "limits.cpu=2", "memory": "limits.memory=1GiB"}
+_IPV4_ADDRESS = re.compile(r"\d+(?:\.\d+){3}")
 _UNDERSCORES = re.compile(r"[\w-]*_[\w-]*")
 _PORTS = re.compile(r"(?:.*:)?[\d-]+:[\d-]+(?:/\w+)?")
 _SCP_LOCATION = re.compile(r"(?:sftp:)?(?P<login>[\w.-]+@[\w.-]+):(?P<path>[^@]*)")
@@ -213,8 +215,13 @@ def _advice(line: CommandLine) -> Iterator[str]:
             yield f"The name of an instance cannot contain underscores. Write: {quote_word(name.replace('_', '-'))}"
         case ["export", _name, destination] if "://" in destination or _SCP_LOCATION.fullmatch(destination):
             yield '"export" writes only local files. For off-site backups, run: lxd-node backup target add --help'
-        case ["config", "set", _name, setting, *_] if setting.partition("=")[0] == "onboot":
-            yield "There is no key onboot. Write: boot.autostart=true"
+        case ["config", "set", _name, setting, *_] if (key := setting.partition("=")[0]) in _PROXMOX_KEYS:
+            yield f"There is no key {key}. Write, for example: {_PROXMOX_KEYS[key]}"
+        case ["cluster", "add", address] if _IPV4_ADDRESS.fullmatch(address):
+            yield (
+                'To add a server, run "lxd-node cluster add NAME" on a member, and "lxd-node cluster join TOKEN" on '
+                'the new server. To create the cluster first, run "lxd-node init"'
+            )
         case ["backup", "target", "add", _name, location, *_] if scp := _SCP_LOCATION.fullmatch(location):
             path = scp["path"] if scp["path"].startswith("/") else f"/~/{scp['path'].removeprefix('~/')}"
             url = quote_word(f"sftp://{scp['login']}{path}")

@@ -60,7 +60,10 @@ MISTAKES = {
     "config web": "lxd-node config show web",
     "snapshot web before --description text": "lxd-node snapshot NAME SNAPSHOT",
     "export web root@nas:/backups/web.tar.gz": "lxd-node backup target add",
-    "launch busybox site -e A=b": "-c environment.NAME=VALUE",
+    "launch busybox site -e A=b": "lxd-node config set site environment.NAME=VALUE",
+    "launch busybox site --publish 8080:80": "lxd-node config device add site http proxy",
+    "config set web cores=2": "limits.cpu=2",
+    "cluster add 192.0.2.2": "lxd-node cluster join TOKEN",
     "launch busybox my_site": "Write: my-site",
     "backup target add nas backup@nas:/srv/backups": "sftp://backup@nas/srv/backups",
 }
