@@ -267,7 +267,16 @@ class RaftNode:
         return self._driver.recent.since(index)
 
     def status(self) -> Status:
-        return Status.from_node(self._driver, is_low_on_space=not self._closed and self.history.is_low_on_space)
+        return Status.from_node(self._driver, is_low_on_space=self._is_low_on_space)
+
+    @property
+    def is_disk_full(self) -> bool:
+        """The same as `status().disk_full`, but cheap enough for `wait_until`."""
+        return self._driver.lacks_space or self._is_low_on_space
+
+    @property
+    def _is_low_on_space(self) -> bool:
+        return not self._closed and self.history.is_low_on_space
 
     @property
     def is_leader(self) -> bool:

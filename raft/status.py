@@ -56,6 +56,6 @@ class Status:
             removed=driver.halt.removed,
             needs_level=driver.halt.needs_level,
             superseded=driver.halt.superseded,
-            disk_full=is_low_on_space or driver.disk_full or driver.receiver.no_space_index > core.applied,
+            disk_full=is_low_on_space or driver.lacks_space,
             held={member: core.match_index(member) for member in journal.members.all},
         )

@@ -37,52 +37,51 @@ def unready_reason(node: Node, storage: Storage) -> str:
     return next((reason for reason, applies in problems.items() if applies), "")
 
 
-async def watch_presence(node: Node, raft: RaftNode) -> None:
-    """On the leader, log when members go offline and come back, until cancelled.
+async def watch_members(node: Node, raft: RaftNode) -> None:
+    """On the leader, log when a member goes offline, comes back or has a wrong clock, until cancelled.
 
-    A new leader reports offline members again, because it writes to a different log file.
+    A new leader reports these members again, because it writes to a different log file.
     """
-    known: set[int] = set()
+    offline: set[int] = set()
+    skewed: set[int] = set()
     while True:
         await raft.wait_for_peers()
         await raft.wait_until_leader()
         await trio.sleep(POLL_INTERVAL)
-        threshold, ages = node.settings.number("cluster.offline_threshold"), raft.liveness()
-        offline = {number for number, age in ages.items() if age > threshold}
-        for number in offline - known:
-            logger.warning("a member is offline", member=name_of(node.store.view(), number))
-        for number in (known - offline) & ages.keys():
-            logger.warning("a member is online again", member=name_of(node.store.view(), number))
-        if offline != known:
-            node.diagnostics_due.set()
-        known = offline
+        offline = _log_offline_members(node, raft, offline)
+        skewed = _log_wrong_clocks(raft, skewed)
+
+
+def _log_offline_members(node: Node, raft: RaftNode, known: set[int]) -> set[int]:
+    threshold = node.settings.number("cluster.offline_threshold")
+    ages = raft.liveness()
+    offline = {number for number, age in ages.items() if age > threshold}
+    for number in offline - known:
+        logger.warning("a member is offline", member=name_of(node.store.view(), number))
+    for number in (known - offline) & ages.keys():
+        logger.warning("a member is online again", member=name_of(node.store.view(), number))
+    if offline != known:
+        node.diagnostics_due.set()
+    return offline
+
+
+def _log_wrong_clocks(raft: RaftNode, known: set[int]) -> set[int]:
+    skewed = skewed_clocks(raft.skews())
+    for number in skewed.keys() - known:
+        name = name_of(View(raft.state), number)
+        logger.warning("a member's clock is wrong", member=name, clock=f"{skewed[number]} the leader's")
+    return set(skewed)
 
 
 async def watch_disk_space(raft: RaftNode) -> None:
-    """Log a warning each time the disk that holds this member's database becomes full, until cancelled."""
-    was_full = False
-    while True:
-        await trio.sleep(POLL_INTERVAL)
-        is_full = raft.status().disk_full
-        if is_full and not was_full:
-            logger.warning(
-                "no space left for the cluster database: free some space on the file system of the state directory"
-            )
-        was_full = is_full
-
-
-async def watch_clocks(raft: RaftNode) -> None:
-    """On the leader, log a warning each time a member's clock skew exceeds the limit, until cancelled."""
-    known: set[int] = set()
-    while True:
-        await raft.wait_for_peers()
-        await raft.wait_until_leader()
-        await trio.sleep(POLL_INTERVAL)
-        skewed = skewed_clocks(raft.skews())
-        for number in skewed.keys() - known:
-            name = name_of(View(raft.state), number)
-            logger.warning("a member's clock is wrong", member=name, clock=f"{skewed[number]} the leader's")
-        known = set(skewed)
+    """Log a warning each time the disk that holds this member's database becomes full, until the Raft node stops."""
+    while await raft.wait_until(lambda: raft.is_disk_full):
+        logger.warning(
+            "no space left for the cluster database: free some space on the file system of the state directory"
+        )
+        if not await raft.wait_until(lambda: not raft.is_disk_full):
+            return
+        await trio.sleep(POLL_INTERVAL)  # A disk that is nearly full can change its state with every write.
 
 
 def skewed_clocks(skews: Mapping[int, float]) -> dict[int, str]:

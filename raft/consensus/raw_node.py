@@ -418,6 +418,11 @@ class RawNode:
 
     # Disk writes.
 
+    @property
+    def lacks_space(self) -> bool:
+        """Whether the disk has no space for the log, or for a snapshot that this member still needs."""
+        return self.disk_full or self.receiver.no_space_index > self.core.applied
+
     def _sync(self, now: float) -> None:
         if self._syncing is not None:
             if now >= self._retry_sync_at:

@@ -49,6 +49,8 @@ class LxcfsWatcher:
         async with trio.open_nursery() as nursery:
             while True:
                 await trio.sleep(_POLL_INTERVAL)
+                if self._current and not running:
+                    continue  # The next start checks lxcfs itself.
                 await self.check()
                 for live in [live for live in running.values() if live.attached_devices.get(LXCFS) != self._current]:
                     is_due = trio.current_time() >= self._failed.get(live.running.name, (0.0, 0.0))[0]
