@@ -14,20 +14,23 @@ _GC_THRESHOLDS = (5_000, 20, 10)
 """Arguments of `gc.set_threshold`. With the defaults, most collections find only the objects of current requests."""
 _MMAP_THRESHOLD, _TRIM_THRESHOLD = 2**20, 4 * 2**20
 """glibc's mmap threshold and trim threshold, in bytes."""
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 _RELEASE_INTERVAL = 60.0
 """Seconds between releases of the heap's free pages."""
 
 
 def tune_malloc() -> None:
-    """Make glibc return large freed blocks to the operating system.
+    """Make glibc return freed memory to the operating system. Call this before the process starts a thread.
 
-    By default it raises its mmap threshold once such a block is freed, so hashing the trust password would hold 16 MiB
-    forever.
+    By default, glibc raises its mmap threshold once a large block is freed, so hashing the trust password would hold
+    16 MiB forever. It also gives threads their own heaps (arenas), up to eight for each core. Each of these keeps as
+    much memory as its largest job has needed, because `malloc_trim` does not shorten them. Python's threads rarely
+    allocate at the same time, so they can share one heap.
     """
     libc = ctypes.CDLL(None)
     libc.mallopt(_M_MMAP_THRESHOLD, _MMAP_THRESHOLD)
     libc.mallopt(_M_TRIM_THRESHOLD, _TRIM_THRESHOLD)
+    libc.mallopt(_M_ARENA_MAX, 1)
 
 
 async def release_free_memory() -> NoReturn:

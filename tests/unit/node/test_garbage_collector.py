@@ -1,12 +1,14 @@
 """The daemon returns freed memory to the operating system."""
 
 import mmap
+import subprocess
 from pathlib import Path
 
 import trio
 import trio.testing
 
 from lxdnode.node.machinery.garbage_collector import release_free_memory
+from tests.harness.programs import python_call, thread_memory
 
 _BLOCK = 100_000  # Below glibc's mmap threshold.
 
@@ -29,3 +31,9 @@ async def test_free_pages_between_live_blocks_are_released(mock_clock: trio.test
         await trio.testing.wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()  # This waits for the worker thread.
     assert sum(map(_is_resident, freed)) < 20
+
+
+def test_memory_that_threads_have_freed_is_released() -> None:
+    """This needs a new process, because glibc keeps the heaps of the threads that have already run."""
+    kept_kib = int(subprocess.check_output(python_call(thread_memory.print_kept_kib)))
+    assert kept_kib < thread_memory.MIB_PER_THREAD * 1024
