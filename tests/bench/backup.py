@@ -12,7 +12,7 @@ from itertools import product
 from pathlib import Path
 
 from tests.bench.api.measure import Results
-from tests.bench.guest import WAIT_UNTIL_READY, Benchmark, mount_new_file_system
+from tests.bench.guest import PROGRAMS, WAIT_UNTIL_READY, Benchmark, mount_new_file_system
 from tests.bench.tables import backup_tables
 from tests.harness.debian import debian
 
@@ -90,7 +90,7 @@ class BackupBenchmark(Benchmark):
 def _measure(side: str, driver: str, directory: Path, options: argparse.Namespace) -> None:
     if driver == "dir":
         mount_new_file_system(directory)
-    benchmark = BackupBenchmark(side, driver, directory)
+    benchmark = BackupBenchmark(PROGRAMS[side], driver, directory)
     benchmark.start_servers()
     benchmark.create_guest(options.scale)
     rounds = []
@@ -121,7 +121,7 @@ def main() -> None:
     results = Results(lambda: 0.0)
     results.values = defaultdict(list)
     command = ["scripts/lib/isolate", sys.executable, "-m", "tests.bench.backup", *sys.argv[1:], "--inside"]
-    for driver, side in product(options.drivers, ("node", "baseline")):
+    for driver, side in product(options.drivers, ("node", "lxd")):
         with tempfile.TemporaryDirectory(prefix="lxd-node-bench.", dir="/tmp") as directory:
             Path(directory).chmod(0o711)  # Unprivileged containers must be able to traverse it.
             output = subprocess.run([*command, side, driver, directory], check=True, stdout=subprocess.PIPE).stdout

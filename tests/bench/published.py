@@ -6,12 +6,15 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from tests.bench.api.report import Comparison, compare
+from tests.bench.api.report import Comparison, compare_sides
 
 ROOT = Path(__file__).parents[2]
 RESULTS = ROOT / "tests/bench/results/current"
 MODES = ("density", "load", "cluster", "guest")
-"""The modes of scripts/bench that compare with LXD. Each has a directory in `RESULTS`."""
+"""The modes of scripts/bench that compare with LXD and Incus. Each has a directory in `RESULTS`."""
+PEERS = ("lxd", "incus")
+"""The order of the comparisons in a measurement."""
+_NOT_MEASURED = Comparison("", "", None, None)
 _GUEST_TARGETS = {
     "export_s": ("export", 0.4),
     "publish_s": ("publish", 0.4),
@@ -30,18 +33,26 @@ class Target:
     """A measurement with a performance target.
 
     Attributes:
+        rows: The comparison with each of the `PEERS`. The target refers to the first.
         limit: The highest acceptable ratio or, if `absolute`, the highest acceptable figure.
     """
 
     title: str
-    row: Comparison
+    rows: list[Comparison]
     limit: float
     absolute: bool = False
 
     @property
-    def is_met(self) -> bool:
+    def row(self) -> Comparison:
+        return self.rows[0]
+
+    @property
+    def is_met(self) -> bool | None:
+        """Whether the target is met, or None if it has not been measured."""
+        if self.row.errors[0]:
+            return False
         figure = self.row.ours if self.absolute else self.row.ratio
-        return figure is not None and round(figure, 2) <= self.limit and not self.row.errors[0]
+        return None if figure is None else round(figure, 2) <= self.limit
 
 
 def load(name: str) -> Any:
@@ -49,11 +60,23 @@ def load(name: str) -> Any:
     return json.loads((RESULTS / name).read_text())
 
 
+def figures(pattern: str) -> dict[str, list[float]]:
+    """Return each measurement's figure in each round, from those files in `RESULTS` that match a glob pattern."""
+    return {
+        name: values for path in sorted(RESULTS.glob(pattern)) for name, values in load(path.name)["results"].items()
+    }
+
+
 @cache
-def comparisons(mode: str) -> dict[str, Comparison]:
-    """Return the rows of one of the `MODES`, without those that measure only the benchmark's client."""
-    rows = compare(*(sorted((RESULTS / mode).glob(f"{side}-*.json")) for side in ("node", "baseline")))
+def comparisons(mode: str) -> dict[str, list[Comparison]]:
+    """Return the measurements of one of the `MODES`, without those that measure only the benchmark's client."""
+    rows = compare_sides(RESULTS / mode, PEERS)
     return {name: row for name, row in rows.items() if not name.startswith("calibrate")}
+
+
+def measurement(mode: str, name: str) -> list[Comparison]:
+    """Return a measurement's comparison with each of the `PEERS`. The comparisons are empty if no file has it."""
+    return comparisons(mode).get(name, [_NOT_MEASURED] * len(PEERS))
 
 
 def commit_comparison(through: str, clients: str) -> Comparison:
@@ -66,34 +89,34 @@ def commit_comparison(through: str, clients: str) -> Comparison:
 
 def targets() -> list[Target]:
     """Return the measurements that have a target."""
-    density, server, cluster, guest = map(comparisons, MODES)
     return [
-        Target("Full host: list with state", density["list_with_state"], 0.25),
-        Target("Full host: launch", density["launch_last"], 0.25),
-        Target("Full host: stop all", density["stop_all_s"], 0.2),
-        Target("Full host: idle CPU, of one core", density["idle_cpu_percent"], 0.5, absolute=True),
-        Target("Memory per running container", density["MiB_per_container"], 2, absolute=True),
-        Target("Memory per proxy device", density["MiB_per_proxy"], 0.3),
-        Target("Throughput of a proxy device", density["proxy_Gbit_per_s"], 0.9),
-        Target("Create on dir", server["d.create.seq"], 0.4),
-        Target("Start on dir", server["d.start.seq"], 0.25),
-        Target("Snapshot on dir", server["d.snapshot.seq"], 0.25),
-        Target("Exec", server["e.exec_true.seq"], 0.5),
-        Target("Import a small image", server["f.image_import_small"], 1),
-        Target("Export a large image", server["f.image_export_padded"], 1),
-        Target("GET /1.0 over TLS, 32 clients", server["a.get_https.conc32"], 1),
-        Target("Profile write through a follower", cluster["profile_post.nonleader.seq"], 0.4),
-        Target("One durable commit (against etcd)", commit_comparison("leader", "seq"), 1.1),
-        *filter(None, map(_guest_target, guest.values())),
+        Target("Full host: list with state", measurement("density", "list_with_state"), 0.25),
+        Target("Full host: launch", measurement("density", "launch_last"), 0.25),
+        Target("Full host: stop all", measurement("density", "stop_all_s"), 0.2),
+        Target("Full host: idle CPU, of one core", measurement("density", "idle_cpu_percent"), 0.5, absolute=True),
+        Target("Memory per running container", measurement("density", "MiB_per_container"), 2, absolute=True),
+        Target("Memory per proxy device", measurement("density", "MiB_per_proxy"), 0.3),
+        Target("Throughput of a proxy device", measurement("density", "proxy_Gbit_per_s"), 0.9),
+        Target("Create on dir", measurement("load", "d.create.seq"), 0.4),
+        Target("Start on dir", measurement("load", "d.start.seq"), 0.25),
+        Target("Snapshot on dir", measurement("load", "d.snapshot.seq"), 0.25),
+        Target("Exec", measurement("load", "e.exec_true.seq"), 0.5),
+        Target("Import a small image", measurement("load", "f.image_import_small"), 1),
+        Target("Export a large image", measurement("load", "f.image_export_padded"), 1),
+        Target("GET /1.0 over TLS, 32 clients", measurement("load", "a.get_https.conc32"), 1),
+        Target("Profile write through a follower", measurement("cluster", "profile_post.nonleader.seq"), 0.4),
+        Target("One durable commit (against etcd)", [commit_comparison("leader", "seq"), _NOT_MEASURED], 1.1),
+        *filter(None, map(_guest_target, comparisons("guest"))),
     ]
 
 
-def _guest_target(row: Comparison) -> Target | None:
-    driver, _, name = row.name.partition(".")
+def _guest_target(full_name: str) -> Target | None:
+    driver, _, name = full_name.partition(".")
+    rows = measurement("guest", full_name)
     if name in _GUEST_TARGETS:
         title, limit = _GUEST_TARGETS[name]
-        return Target(f"Debian on {driver}: {title}", row, limit)
+        return Target(f"Debian on {driver}: {title}", rows, limit)
     if name in ("snapshots_sent_MiB", "snapshots_occupied_MiB"):
         title = f"200 MiB, five snapshots, {driver} to btrfs: {name.split('_')[1]}"
-        return Target(title, row, _SNAPSHOTS_LIMIT_MIB, absolute=True)
+        return Target(title, rows, _SNAPSHOTS_LIMIT_MIB, absolute=True)
     return None

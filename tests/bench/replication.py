@@ -20,6 +20,7 @@ from typing import NamedTuple
 import psutil
 
 from scripts.lib.busybox import assemble, find_busybox, unified
+from tests.bench.api.measure import Results
 from tests.harness import failover
 from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.debian import debian
@@ -37,12 +38,18 @@ _REBOOT = 20.0
 
 
 class Row(NamedTuple):
-    """A measurement. `is_met` is None for one without a target."""
+    """A measurement.
+
+    Attributes:
+        is_met: None for a measurement without a target.
+        saved: For a published measurement, its name in the result file and its figure.
+    """
 
     name: str
     value: str
     target: str = ""
     is_met: bool | None = None
+    saved: tuple[str, float] | None = None
 
 
 def _pgbench(cluster: Cluster, options: argparse.Namespace) -> Iterator[Row]:
@@ -169,6 +176,7 @@ def _reboots(cluster: Cluster, options: argparse.Namespace) -> Iterator[Row]:
     fill = f"head -c {size} /dev/urandom > /data/archive && sync"
     cluster[1].lxc("exec", service.NAME, "--", "sh", "-c", fill, timeout=1800)
     cluster[1].call("POST", f"/1.0/instances/{service.NAME}/replica", None, timeout=1800)
+    yield Row("data in the volume", f"{options.data} MiB", saved=("volume_MiB", options.data))
     with ledger:
         for member, api in zip(cluster.members, [cluster[2], cluster[3], cluster[1]], strict=True):
             ledger.wait_for_rows()
@@ -184,14 +192,22 @@ def _reboots(cluster: Cluster, options: argparse.Namespace) -> Iterator[Row]:
             seconds = time.monotonic() - returned
             share = (failover.received_bytes(cluster) - before) / size
             yield Row(
-                f"data sent for the reboot of {member.name}, with {role}", f"{share:.2%}", "at most 5%", share <= 0.05
+                f"data sent for the reboot of {member.name}, with {role}",
+                f"{share:.2%}",
+                "at most 5%",
+                share <= 0.05,
+                ("sent_percent", share * 100),
             )
             yield Row(
-                f"from the start of {member.name} until protection", f"{seconds:.1f} s", "at most 30 s", seconds <= 30
+                f"from the start of {member.name} until protection",
+                f"{seconds:.1f} s",
+                "at most 30 s",
+                seconds <= 30,
+                ("protected_again_s", seconds),
             )
             failover.wait_for_voters(cluster)
         lost = len(ledger.lost_rows(ledger.wait_for_rows()))
-        yield Row("rows lost in the reboots", str(lost), "0", not lost)
+        yield Row("rows lost in the reboots", str(lost), "0", not lost, ("lost_rows", lost))
 
 
 def _full_standby(cluster: Cluster, _options: argparse.Namespace) -> Iterator[Row]:
@@ -237,6 +253,7 @@ def main() -> None:
     parser.add_argument("--volume", action="store_true", help="attach a volume, so that each capture freezes the guest")
     parser.add_argument("--containers", type=int, default=50)
     parser.add_argument("--data", type=int, default=5 << 10, help="MiB in the volume of the database that is rebooted")
+    parser.add_argument("--out", type=Path, help="directory for replication-reboots.json")
     options = parser.parse_args()
     is_missed = False
     print("| Measurement | Result | Target |\n|---|---|---|")
@@ -251,9 +268,17 @@ def _run(suite: str, options: argparse.Namespace) -> Iterator[Row]:
     directory = Path(tempfile.mkdtemp(prefix="lxdn-bench-", dir="/tmp"))
     directory.chmod(0o711)
     cluster = Cluster(directory, 3, f"lb{os.getpid():x}")
+    results = Results(lambda: 0.0)
     try:
         with failover.failover_cluster(cluster, unified(assemble(find_busybox())), _THRESHOLD):
-            yield from _SUITES[suite](cluster, options)
+            for row in _SUITES[suite](cluster, options):
+                if row.saved:
+                    name, figure = row.saved
+                    results.values.setdefault(name, []).append(round(figure, 2))
+                yield row
+        if options.out and results.values:
+            options.out.mkdir(parents=True, exist_ok=True)
+            results.save(options.out / f"replication-{suite}.json", directory)
     finally:
         shutil.rmtree(directory, ignore_errors=True)
 

@@ -23,6 +23,8 @@ from tests.harness.workloads.service import ADDRESS, NAME, Service
 Row = tuple[str, list[float]]
 """The name of a measurement, and its figure in each round."""
 _THRESHOLD = 15
+_LATEST_DEATH = 9
+"""Seconds from a replication until shortly before the next, at the default interval."""
 _FILL = "create table ballast as select n, repeat(md5(n::text), 30) from generate_series(1, 1000000) n"
 """Makes 1 GB."""
 _NICS_PER_FILLER = 10
@@ -53,24 +55,44 @@ def _outages(cluster: Cluster, rounds: int) -> Iterator[Row]:
         yield "move_without_replica_s", [outage(move) for _ in range(rounds)]
         assert not service.lost_rows(service.wait_for_rows())
         api.lxc("config", "set", NAME, "cluster.failover=true")
-        yield "host_death_s", [_host_death(cluster, service) for _ in range(rounds)]
+        # The loss depends on the age of the replica, so the rounds cover the interval and end with the worst case.
+        deaths = [_host_death(cluster, service, _LATEST_DEATH * (number + 1) / rounds) for number in range(rounds)]
+        yield from ((name, [death[name] for death in deaths]) for name in deaths[0])
     api.lxc("stop", "--force", NAME)
 
 
-def _host_death(cluster: Cluster, service: Service) -> float:
-    """Kill the host that has both the database and the address, and return the seconds without a commit."""
+def _host_death(cluster: Cluster, service: Service, delay: float) -> dict[str, float]:
+    """Kill the host that has both the database and the address, `delay` seconds after a replication.
+
+    Returns:
+        The seconds without a commit, the number of acknowledged rows that were lost, and the age of the oldest of
+        those rows at the host's death, each under the name of its measurement.
+    """
     failover.wait_for_voters(cluster)
     owner = failover.wait_protected(cluster[1], NAME, 300)["location"]
     number = int(owner.removeprefix("m"))
     cluster[1].post(f"/1.0/cluster/addresses/{ADDRESS}", {"target": owner})
-    since = service.wait_for_rows()
+    lost_earlier = service.lost_rows(service.wait_for_rows())
+
+    def replica_time() -> str:
+        return str(failover.status(cluster[number], NAME)["replica_taken_at"])
+
+    previous = replica_time()
+    within(60, "the next replication", lambda: replica_time() != previous)
+    time.sleep(delay)
+    since = max(service.acknowledged.copy().values())
     cluster.switch.cut(number)
+    killed = time.monotonic()
     failover.power_off(cluster[number])
-    service.wait_for_rows()
-    seconds = service.longest_gap(since)
+    lost = service.lost_rows(service.wait_for_rows()) - lost_earlier
+    figures = {
+        "host_death_s": service.longest_gap(since),
+        "host_death_lost_rows": len(lost),
+        "host_death_lost_s": killed - min((service.acknowledged[id] for id in lost), default=killed),
+    }
     cluster.switch.heal(number)
     cluster[number].start().wait_ready()
-    return seconds
+    return figures
 
 
 def _throughput(cluster: Cluster, rounds: int) -> Iterator[Row]:
@@ -151,21 +173,23 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/bench services", description=__doc__)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--suites", nargs="+", choices=list(_SUITES), default=list(_SUITES))
-    parser.add_argument("--out", type=Path, help="directory for services.json")
+    parser.add_argument("--out", type=Path, help="directory for each suite's services-SUITE.json")
     options = parser.parse_args()
-    results = Results(lambda: 0.0)
+    figures: dict[str, list[float]] = {}
     directory = Path(tempfile.mkdtemp(prefix="lxdn-bench-", dir="/tmp"))
     directory.chmod(0o711)
     cluster = Cluster(directory, 3, f"lb{os.getpid():x}")
     try:
         with failover.failover_cluster(cluster, unified(assemble(find_busybox())), _THRESHOLD):
             for suite in options.suites:
+                results = Results(lambda: 0.0)
                 for name, values in _SUITES[suite](cluster, options.rounds):
                     results.add(name, [round(value, 2) for value in values])
-        if options.out:
-            options.out.mkdir(parents=True, exist_ok=True)
-            results.save(options.out / "services.json", directory)
-        print(services_tables(results.values))
+                figures |= results.values
+                if options.out:
+                    options.out.mkdir(parents=True, exist_ok=True)
+                    results.save(options.out / f"services-{suite}.json", directory)
+        print(services_tables(figures))
     finally:
         shutil.rmtree(directory, ignore_errors=True)
 

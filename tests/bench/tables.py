@@ -11,24 +11,52 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from tests.bench.api.report import Comparison, format_cells, format_figure, format_table
-from tests.bench.published import MODES, RESULTS, ROOT, commit_comparison, comparisons, load, targets
+from tests.bench.api.report import Comparison, column_titles, format_cells, format_figure, format_table
+from tests.bench.published import (
+    MODES,
+    PEERS,
+    RESULTS,
+    ROOT,
+    commit_comparison,
+    comparisons,
+    figures,
+    load,
+    measurement,
+    targets,
+)
 
 _PAGES = (ROOT / "doc/development/benchmarks.md", ROOT / "README.md")
 _REGION = re.compile(r"(<!-- results: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
-_COLUMNS = ["lxd-node", "LXD 5.0.2", "Ratio"]
-_SUMMARY_TARGETS = (
-    "Full host: launch",
-    "Full host: list with state",
-    "Memory per running container",
-    "Start on dir",
-    "Exec",
-    "Profile write through a follower",
-    "Debian on btrfs: export",
-    "Debian on btrfs: copy to another server",
-    "GET /1.0 over TLS, 32 clients",
-    "Full host: idle CPU, of one core",
-)
+_COLUMNS = column_titles(PEERS)
+_VERDICTS = {True: "met", False: "**missed**", None: "not measured"}
+_SUMMARY_ROWS = {
+    "Launch a Debian container": ("guest", "btrfs.launch"),
+    "Start a Debian container": ("guest", "btrfs.start"),
+    "Run a command in a container": ("guest", "btrfs.exec_true"),
+    "Take a snapshot of the database": ("guest", "btrfs.snapshot_s"),
+    "Export the database": ("guest", "btrfs.export_s"),
+    "Copy the database to another server": ("guest", "btrfs.remote_copy_s"),
+    "List a full host, with state": ("density", "list_with_state"),
+    "Start an empty daemon": ("density", "cold_start_empty_s"),
+    "Memory of an empty daemon": ("density", "empty_MiB"),
+    "Memory per running container": ("density", "MiB_per_container"),
+    "Idle CPU on a full host, of one core": ("density", "idle_cpu_percent"),
+}
+_RECOVERY_ROWS = {
+    "host_death_s": ("Outage when the database's host dies", "s"),
+    "host_death_lost_s": ("Time span of the writes that are lost with that host", "s"),
+    "protected_again_s": ("Time until the database is protected again after a reboot", "s"),
+}
+_REBOOT_ROWS = {
+    "volume_MiB": ("Data in the volume", "MiB", ""),
+    "sent_percent": ("Data sent for the reboot of a host, as a share of the volume", "%", "at most 5%"),
+    "protected_again_s": (
+        "From the start of that host's daemon until the database is protected again",
+        "s",
+        "at most 30 s",
+    ),
+    "lost_rows": ("Acknowledged rows that were lost", "", "0"),
+}
 _SCALE_ROWS = {
     "profile_write_ms": "Profile write, ms",
     "container_create_ms": "Create a container, ms",
@@ -51,6 +79,8 @@ _SERVICE_ROWS = {
     "move_with_replica_s": "Outage of a move with a replica, s",
     "move_without_replica_s": "Outage of a move without a replica, s",
     "host_death_s": "Outage after the death of the host, s",
+    "host_death_lost_rows": "Acknowledged rows lost with the host",
+    "host_death_lost_s": "Age of the oldest lost row, s",
     "tcp_hosts_Gbit_per_s": "TCP over plain VXLAN between hosts, Gbit/s",
     "tcp_guests_Gbit_per_s": "TCP over plain VXLAN between guests, Gbit/s",
     "tcp_overlay_Gbit_per_s": "TCP over the overlay, Gbit/s",
@@ -75,26 +105,25 @@ _BACKUP_GOALS = (
 
 
 def _machine() -> str:
-    machine = load("load/node-1.json")["machine"]
+    machine = load("density/node-1.json")["machine"]
     rows = {
         "Processor": f"{machine['processor']}, {machine['cpus']} cores",
         "Memory": f"{machine['memory_MiB'] / 1024:.0f} GiB",
         "Software": f"Linux {machine['kernel']}, Python {machine['python']}",
+        "4 KiB append with fsync": format_figure(machine["fsync_4KiB"]["p50_ms"], "ms"),
     }
-    rows["4 KiB append with fsync"] = format_figure(load("store.json")["machine"]["fsync_4KiB"]["p50_ms"], "ms")
     return format_table(["Machine", ""], list(rows.items()), text_columns=2)
 
 
 def _runs() -> str:
-    files = {mode: sorted((RESULTS / mode).glob("node-*.json")) for mode in MODES}
-    files |= {
-        mode: sorted(RESULTS.glob(f"{mode}.json"))
-        for mode in ("store", "changes", "scale", "soak", "services", "backup")
-    }
+    patterns = {mode: f"{mode}/node-*.json" for mode in MODES if mode != "guest"}
+    patterns |= {f"guest --drivers {driver}": f"guest/node-{driver}-*.json" for driver in ("btrfs", "dir")}
+    # A file such as services-tcp.json has one suite.
+    patterns |= {path.stem.replace("-", " --suites ", 1): path.name for path in sorted(RESULTS.glob("*.json"))}
     rows = (
         [f"`{mode}`", (run := load(str(paths[0])))["date"], run["commit"], run["machine"]["processor"]]
-        for mode, paths in files.items()
-        if paths
+        for mode, pattern in patterns.items()
+        if (paths := sorted(RESULTS.glob(pattern)))
     )
     return format_table(["Benchmark", "Date", "Commit", "Processor"], rows, text_columns=4)
 
@@ -103,37 +132,64 @@ def _targets() -> str:
     rows = [
         [
             target.title,
-            *format_cells(target.row),
+            *format_cells(*target.rows)[:-1],  # The targets refer to LXD, so the ratio to Incus is left out.
             format_figure(target.limit, target.row.unit) if target.absolute else f"{target.limit:.2f}",
-            "met" if target.is_met else "**missed**",
+            _VERDICTS[target.is_met],
         ]
         for target in targets()
     ]
-    return format_table(["Measurement", *_COLUMNS, "Target", ""], rows)
+    return format_table(["Measurement", *_COLUMNS[:-1], "Target", ""], rows)
 
 
 def _summary() -> str:
-    """Return the README's table: a selection of wins and losses, and the footprint of an empty daemon."""
-    measured = {target.title: target.row for target in targets()}
-    rows = {title: measured[title] for title in _SUMMARY_TARGETS}
-    rows["Memory of an idle daemon"] = comparisons("load")["rss_MiB.idle"]
-    rows["Start of an empty daemon"] = comparisons("load")["cold_start_empty_s"]
-    table = format_table(["Measurement", *_COLUMNS], ([title, *format_cells(row)] for title, row in rows.items()))
-    ratios = [row.ratio for mode in MODES for row in comparisons(mode).values() if row.ratio is not None]
-    return f"{table}\n\nlxd-node is ahead in {sum(ratio < 1 for ratio in ratios)} of all {len(ratios)} compared rows."
+    """Return the README's comparison: what people wait for, and the footprint. It has figures, but no ratios."""
+    sides = 1 + len(PEERS)
+    rows = ([title, *format_cells(*measurement(*source))[:sides]] for title, source in _SUMMARY_ROWS.items())
+    return format_table(["Measurement", *_COLUMNS[:sides]], rows)
 
 
-def _comparison_table(rows: Iterable[tuple[str, Comparison]]) -> str:
-    return format_table(["Row", *_COLUMNS], ([label, *format_cells(row)] for label, row in rows))
+def _format_range(values: Sequence[float], unit: str) -> str:
+    if not values:
+        return _VERDICTS[None]
+    lowest = format_figure(min(values), unit)
+    highest = format_figure(max(values), unit)
+    return highest if lowest == highest else f"{lowest} to {highest}"
+
+
+def recovery_table(results: Mapping[str, Sequence[float]]) -> str:
+    """Return the README's table on failures, given each row's figure in each round."""
+    rows = ([title, _format_range(results.get(name, []), unit)] for name, (title, unit) in _RECOVERY_ROWS.items())
+    return format_table(["Measurement", "lxd-node"], rows)
+
+
+def _recovery() -> str:
+    return recovery_table(figures("services-outages.json") | figures("replication-reboots.json"))
+
+
+def _reboots() -> str:
+    results = figures("replication-reboots.json")
+    rows = (
+        [title, _format_range(results.get(name, []), unit), target]
+        for name, (title, unit, target) in _REBOOT_ROWS.items()
+    )
+    return format_table(["Measurement", "Result", "Target"], rows)
+
+
+def _comparison_table(measurements: Iterable[tuple[str, Sequence[Comparison]]]) -> str:
+    return format_table(["Row", *_COLUMNS], ([label, *format_cells(*rows)] for label, rows in measurements))
 
 
 def _all_rows(mode: str) -> str:
-    return _comparison_table((f"`{name}`", row) for name, row in comparisons(mode).items())
+    return _comparison_table((f"`{name}`", rows) for name, rows in comparisons(mode).items())
 
 
 def _losses() -> str:
-    rows = ((f"{mode}: `{name}`", row) for mode in MODES for name, row in comparisons(mode).items())
-    return _comparison_table((label, row) for label, row in rows if (row.ratio or 0) >= 1 or row.errors[0])
+    return _comparison_table(
+        (f"{mode}: `{name}`", rows)
+        for mode in MODES
+        for name, rows in comparisons(mode).items()
+        if any((row.ratio or 0) >= 1 or row.errors[0] for row in rows)
+    )
 
 
 def _commits() -> str:
@@ -205,19 +261,19 @@ def services_tables(results: Mapping[str, Sequence[float]]) -> str:
 
 def _service_goal(title: str, figure: float, bound: str, limit: float) -> list[str]:
     if math.isnan(figure):
-        return [title, format_figure(None), f"{bound} {limit}", "not measured"]
+        return [title, format_figure(None), f"{bound} {limit}", _VERDICTS[None]]
     is_met = figure <= limit if bound == "at most" else figure >= limit
-    return [title, format_figure(figure), f"{bound} {limit}", "met" if is_met else "**missed**"]
+    return [title, format_figure(figure), f"{bound} {limit}", _VERDICTS[is_met]]
 
 
 def _services() -> str:
-    return services_tables(load("services.json")["results"] if (RESULTS / "services.json").exists() else {})
+    return services_tables(figures("services-*.json"))
 
 
 def backup_tables(results: Mapping[str, Sequence[float]]) -> str:
     """Return the targets and the figures of `scripts/bench backup`, given each row's figure in each round."""
     drivers = ("btrfs", "dir")
-    medians = {name: median(figures) for name, figures in results.items()}
+    medians = {name: median(values) for name, values in results.items()}
 
     def figure(driver: str, row: str) -> float:
         return medians.get(f"{driver}.{row}", math.nan)
@@ -236,7 +292,7 @@ def backup_tables(results: Mapping[str, Sequence[float]]) -> str:
 
 
 def _backup() -> str:
-    return backup_tables(load("backup.json")["results"] if (RESULTS / "backup.json").exists() else {})
+    return backup_tables(figures("backup.json"))
 
 
 _TABLES: dict[str, Callable[[], str]] = {
@@ -244,6 +300,8 @@ _TABLES: dict[str, Callable[[], str]] = {
     "runs": _runs,
     "targets": _targets,
     "summary": _summary,
+    "recovery": _recovery,
+    "reboots": _reboots,
     "losses": _losses,
     "commits": _commits,
     "scale-containers": partial(_scale, lambda point: point["members"] == 3),

@@ -16,6 +16,7 @@ from tests.bench.api.client import REQUEST_ERRORS, ApiError, Client
 from tests.bench.api.measure import Results, summarize
 from tests.bench.api.server import (
     CONTAINERS,
+    INCUS,
     PORT,
     PROFILES,
     STORAGE_PRESEED,
@@ -64,17 +65,18 @@ class Benchmark:
         for member in self.members:
             self.results.add(f"cold_start_empty_s.{member.name}", await member.start_and_wait())
         address = f"{_ADDRESSES[first.name]}:{PORT}"
-        config = {"core.https_address": address, "core.trust_password": "bench"}
+        config = {"core.https_address": address}
         started = time.perf_counter()
         first.preseed({"config": config, "cluster": {"server_name": first.name, "enabled": True}, **STORAGE_PRESEED})
         self.results.add("bootstrap_s", seconds_since(started))
+        token_key = "cluster_token" if first.program == INCUS else "cluster_password"
         for member in others:
             join = {
                 "enabled": True,
                 "server_name": member.name,
                 "server_address": f"{_ADDRESSES[member.name]}:{PORT}",
                 "cluster_address": address,
-                "cluster_password": "bench",
+                token_key: first.run("lxc", "cluster", "add", member.name).split()[-1],
                 "cluster_certificate": (first.directory / "cluster.crt").read_text(),
                 "member_config": [{"entity": "storage-pool", "name": "default", "key": "source", "value": ""}],
             }
@@ -102,7 +104,7 @@ class Benchmark:
                 await asyncio.sleep(0.1)
 
     async def _leader_name(self, via: Server) -> str:
-        if via.program != "lxd":
+        if via.program not in ("lxd", INCUS):
             return await asyncio.to_thread(via.run, via.program, "cluster", "leader")
         return "".join(row["server_name"] for row in await self._list_members(via) if "database-leader" in row["roles"])
 
@@ -322,7 +324,7 @@ async def run(options: argparse.Namespace) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("program", help='"lxd", or the path of an lxd-node executable')
+    parser.add_argument("program", help='"lxd", or the path of tests/bench/incus or of an lxd-node executable')
     parser.add_argument("dir", type=Path, help="empty working directory")
     parser.add_argument("out", type=Path, help="JSON file for the results")
     parser.add_argument("--suites", nargs="+", choices=SUITES, default=SUITES)

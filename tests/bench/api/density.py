@@ -62,7 +62,7 @@ async def run(options: argparse.Namespace) -> None:
     """Fill the daemon, then measure its footprint, proxy devices, a restart and stopping all containers."""
     server, count = Server(options.program, options.dir / "state"), options.containers
     results, client = Results(server.cpu_seconds), Client(server.endpoint)
-    await server.start_and_wait()
+    results.add("cold_start_empty_s", await server.start_and_wait())
     profile = {"name": "default", "devices": {"root": ROOT_DISK, "eth0": NIC}}
     server.preseed({**STORAGE_PRESEED, "networks": [BRIDGE], "profiles": [profile]})
     image = unified(assemble(find_busybox()))
@@ -121,7 +121,7 @@ async def run(options: argparse.Namespace) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("program", help='"lxd", or the path of an lxd-node executable')
+    parser.add_argument("program", help='"lxd", or the path of tests/bench/incus or of an lxd-node executable')
     parser.add_argument("dir", type=Path, help="empty working directory")
     parser.add_argument("out", type=Path, help="JSON file for the results")
     parser.add_argument("--containers", type=int, default=300, help="number of containers (at least 2)")

@@ -124,8 +124,14 @@ class Results:
 
 def _commit() -> str:
     """Return the commit that is checked out, or "unknown" outside a Git repository."""
-    command = ["git", "-C", str(Path(__file__).parent), "describe", "--always", "--dirty", "--exclude=*"]
-    return subprocess.run(command, capture_output=True, text=True).stdout.strip() or "unknown"
+
+    def git(*arguments: str) -> str:
+        command = ["git", "-C", str(Path(__file__).parents[3]), *arguments]
+        return subprocess.run(command, capture_output=True, text=True).stdout.strip()
+
+    # The results of the previous benchmark do not change the code that is measured.
+    changes = git("status", "--porcelain", "--untracked-files=no", "--", ":!tests/bench/results")
+    return (git("describe", "--always", "--exclude=*") or "unknown") + ("-dirty" if changes else "")
 
 
 def _processor() -> str:

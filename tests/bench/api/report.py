@@ -1,4 +1,4 @@
-"""Compare two sets of result files, and print the comparison as Markdown.
+"""Compare the result files of lxd-node with those of other programs, and print the comparison as Markdown.
 
 Each figure is the median over the files of a set. A ratio is our cost divided by the baseline's, so lower is better.
 """
@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+BASELINES = {"lxd": "LXD 5.0.2", "incus": "Incus 6.0", "clone": "The other clone"}
+"""The title of each side that lxd-node is compared with, by the prefix of its files. lxd-node's prefix is `node`."""
 _CONCURRENT = (".conc", "fill_")
 """Parts of the names of rows that are compared by throughput, because their latency is mostly queueing."""
 _UNITS = {"Gbit": "Gbit/s", "MiB": "MiB", "percent": "%", "_s.": "s"}
@@ -69,6 +71,14 @@ def compare(ours: Iterable[Path], baseline: Iterable[Path]) -> dict[str, Compari
     return comparisons
 
 
+def compare_sides(directory: Path, sides: Sequence[str]) -> dict[str, list[Comparison]]:
+    """Return each measurement in a directory of result files by name, with one comparison for each of `sides`."""
+    ours = sorted(directory.glob("node-*.json"))
+    tables = [compare(ours, sorted(directory.glob(f"{side}-*.json"))) for side in sides]
+    names = dict.fromkeys(name for table in tables for name in table)
+    return {name: [table.get(name, Comparison(name, "", None, None)) for table in tables] for name in names}
+
+
 def format_figure(value: float | None, unit: str = "") -> str:
     """Format a figure with about three significant digits."""
     if value is None:
@@ -77,11 +87,18 @@ def format_figure(value: float | None, unit: str = "") -> str:
     return f"{value:,.{digits}f}{'' if unit in ('', '%', '/s') else ' '}{unit}"
 
 
-def format_cells(row: Comparison) -> list[str]:
-    """Return the table cells of a comparison: ours, the baseline and the ratio."""
-    sides = zip((row.ours, row.baseline), row.errors, strict=True)
-    cells = [format_figure(value, row.unit) + (f" ({errors} failed)" if errors else "") for value, errors in sides]
-    return [*cells, format_figure(row.ratio)]
+def format_cells(*rows: Comparison) -> list[str]:
+    """Return the table cells of one measurement with one or more baselines: ours, each baseline and each ratio."""
+    figures = [(rows[0].ours, rows[0].errors[0]), *((row.baseline, row.errors[1]) for row in rows)]
+    unit = next((row.unit for row in rows if row.unit), "")
+    cells = [format_figure(value, unit) + (f" ({errors} failed)" if errors else "") for value, errors in figures]
+    return [*cells, *(format_figure(row.ratio) for row in rows)]
+
+
+def column_titles(sides: Sequence[str]) -> list[str]:
+    """Return the titles of the columns of `format_cells`, given keys of `BASELINES`."""
+    titles = [BASELINES[side] for side in sides]
+    return ["lxd-node", *titles, *(f"Ratio to {title.split()[0]}" if len(titles) > 1 else "Ratio" for title in titles)]
 
 
 def format_table(header: Sequence[str], rows: Iterable[Sequence[str]], text_columns: int = 1) -> str:
@@ -90,18 +107,18 @@ def format_table(header: Sequence[str], rows: Iterable[Sequence[str]], text_colu
     return "\n".join(f"| {' | '.join(cells)} |" for cells in (header, alignment, *rows))
 
 
-def print_comparison(ours: Iterable[Path], baseline: Iterable[Path]) -> None:
-    """Print the comparison of two sets of result files as a Markdown table."""
-    rows = ([name, *format_cells(row)] for name, row in compare(ours, baseline).items())
-    print(format_table(["Measurement", "Ours", "Baseline", "Ratio"], rows))
+def print_comparison(directory: Path) -> None:
+    """Print a Markdown table that compares lxd-node with each side that has result files in a directory."""
+    sides = [side for side in BASELINES if any(directory.glob(f"{side}-*.json"))] or ["lxd"]
+    rows = compare_sides(directory, sides)
+    cells = ([name, *format_cells(*row)] for name, row in rows.items())
+    print(format_table(["Measurement", *column_titles(sides)], cells))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("files", nargs="+", type=Path)
-    parser.add_argument("--versus", nargs="+", type=Path, required=True, help="result files of the baseline")
-    options = parser.parse_args()
-    print_comparison(options.files, options.versus)
+    parser.add_argument("directory", type=Path, help="with files such as node-1.json and lxd-1.json")
+    print_comparison(parser.parse_args().directory)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The measured daemon, LXD or lxd-node, and the API requests that the benchmarks share.
+"""The measured daemon, which is LXD, Incus or lxd-node, and the API requests that the benchmarks share.
 
 scripts/bench runs each benchmark in its own PID, mount and network namespaces, so no process or mount outlives it.
 """
@@ -17,7 +17,7 @@ import psutil
 
 from tests.bench.api.client import REQUEST_ERRORS, Client, Endpoint
 
-CONTAINERS = "/1.0/containers"
+CONTAINERS = "/1.0/instances"
 PROFILES = "/1.0/profiles"
 PORT = 8443
 ROOT_DISK = {"type": "disk", "path": "/", "pool": "default"}
@@ -25,13 +25,20 @@ STORAGE_PRESEED = {
     "storage_pools": [{"name": "default", "driver": "dir"}],
     "profiles": [{"name": "default", "devices": {"root": ROOT_DISK}}],
 }
+INCUS = str(Path(__file__).parents[1] / "incus")
+"""The program that runs Incus with the command line of `lxd`."""
+
+
+def daemon_command(program: str) -> list[str]:
+    """Return the command that runs the daemon of "lxd", of `INCUS`, or of the path of an lxd-node executable."""
+    return [program, "--group=root" if program in ("lxd", INCUS) else "daemon"]
 
 
 class Server:
     """A daemon process.
 
     Args:
-        program: "lxd", or the path of an lxd-node executable.
+        program: "lxd", `INCUS`, or the path of an lxd-node executable.
         directory: State directory. Its name is also the member name.
         netns: Named network namespace to run in.
     """
@@ -53,8 +60,7 @@ class Server:
     def start(self) -> None:
         """Start the daemon without waiting for it."""
         self.directory.mkdir(mode=0o711, parents=True, exist_ok=True)
-        arguments = ["--group", "root"] if self.program == "lxd" else ["daemon"]
-        command = [*self._prefix, self.program, *arguments, "--logfile", f"{self.directory}.log"]
+        command = [*self._prefix, *daemon_command(self.program), "--logfile", f"{self.directory}.log"]
         with open(f"{self.directory}.out", "ab") as output:
             self._process = subprocess.Popen(
                 command, env=self._environment, stdin=subprocess.DEVNULL, stdout=output, stderr=output

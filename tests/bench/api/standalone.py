@@ -18,6 +18,7 @@ from tests.bench.api.client import REQUEST_ERRORS, ApiError, Client, Endpoint
 from tests.bench.api.measure import Results, summarize
 from tests.bench.api.server import (
     CONTAINERS,
+    INCUS,
     PORT,
     PROFILES,
     STORAGE_PRESEED,
@@ -169,7 +170,8 @@ class Benchmark:
         await self.measure("e.exec_true.conc8", run_true, max(40, self.options.requests // 5), 8)
         for client in self.clients:
             await asyncio.to_thread(self._transfer_files, client.endpoint, "running")
-        await asyncio.to_thread(self._push_tree)
+        if self.server.program != INCUS:  # Incus ignores the header with which `lxc` creates a directory.
+            await asyncio.to_thread(self._push_tree)
         await change_state(self.client, "files", "stop", force=True)
         for client in self.clients:
             await asyncio.to_thread(self._transfer_files, client.endpoint, "stopped")
@@ -314,8 +316,10 @@ class Benchmark:
         await self.measure(f"c.delete_{suffix}", lambda i: self._delete(f"u{total}-{i}"), 5)
 
     async def _lists(self, collection: str, suffix: str) -> None:
+        url = {"containers": CONTAINERS, "profiles": PROFILES}[collection]
+
         async def fetch(query: str) -> None:
-            await self.client.request("GET", f"/1.0/{collection}{query}", timeout=45)
+            await self.client.request("GET", url + query, timeout=45)
 
         name = f"c.{collection}_recursion1{suffix}"
         try:
@@ -392,7 +396,7 @@ async def run(options: argparse.Namespace) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("program", help='"lxd", or the path of an lxd-node executable')
+    parser.add_argument("program", help='"lxd", or the path of tests/bench/incus or of an lxd-node executable')
     parser.add_argument("dir", type=Path, help="empty working directory")
     parser.add_argument("out", type=Path, help="JSON file for the results")
     parser.add_argument("--suites", nargs="+", choices=SUITES, default=SUITES)

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 from tests.bench import soak, tables
-from tests.bench.api.report import compare
+from tests.bench.api.report import compare, compare_sides, format_cells
 
 
 def test_published_tables_are_current() -> None:
@@ -25,6 +25,26 @@ def test_ratio_is_below_one_for_less_time_and_for_more_throughput(tmp_path: Path
         (tmp_path / side).write_text(json.dumps({"results": results}))
     ratios = {name: row.ratio for name, row in compare([tmp_path / "ours"], [tmp_path / "baseline"]).items()}
     assert ratios == {"get.seq": 0.5, "get.conc8": 0.25, "proxy_Gbit_per_s": 0.25, "stop_s": 0.5, "running": None}
+
+
+def test_each_peer_has_its_own_figure_and_ratio_or_a_dash(tmp_path: Path) -> None:
+    sides = {
+        "node": {"start_s": 1, "stop_s": 3},
+        "lxd": {"start_s": 2, "stop_s": 2},
+        "incus": {"start_s": 4, "new_s": 5},
+    }
+    for side, results in sides.items():
+        (tmp_path / f"{side}-1.json").write_text(json.dumps({"results": results}))
+    assert {name: format_cells(*rows) for name, rows in compare_sides(tmp_path, ["lxd", "incus"]).items()} == {
+        "start_s": ["1.00 s", "2.00 s", "4.00 s", "0.50", "0.25"],
+        "stop_s": ["3.00 s", "2.00 s", "–", "1.50", "–"],
+        "new_s": ["–", "–", "5.00 s", "–", "–"],
+    }
+
+
+def test_recovery_shows_the_range_of_the_rounds() -> None:
+    rows = tables.recovery_table({"host_death_s": [25, 21, 23], "host_death_lost_s": [9]}).splitlines()[2:]
+    assert [row.split("|")[-2].strip() for row in rows] == ["21.0 s to 25.0 s", "9.00 s", "not measured"]
 
 
 def test_soak_reports_a_leak_but_neither_warm_up_nor_lingering_threads() -> None:
