@@ -9,8 +9,8 @@ import msgspec
 # "Transactions").
 TRANSACTION_LIMIT = 512 * 1024
 
-# Lowest schema version of a database that this daemon opens. Until release 0.1.0, raise it whenever a stored format
-# changes, whether in the database or elsewhere in the state directory.
+# Lowest schema version of a database that this daemon opens. It is that of release 0.1.0. Raising it would lock
+# users out of their data, so change a stored format only in a way that keeps tests/saved_states working.
 OLDEST_SCHEMA_VERSION = 13
 
 # Highest schema version that this daemon supports. Transactions, entries and snapshots record the version they require
