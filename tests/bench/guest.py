@@ -84,6 +84,7 @@ class Benchmark:
         queries = {"exec_true": "lxc exec {} -- true", "list": "lxc list --fast", "list_with_state": "lxc list"}
         for row, script in queries.items():
             self._add_durations(row, [self._seconds(script.format(name)) for name in names * _QUERIES_PER_GUEST])
+        self._add_durations("snapshot_idle", [self._seconds(f"lxc snapshot {name}") for name in names])
         self._run(f"lxc stop --force {' '.join(names)}")
         starts = []
         for name in names:

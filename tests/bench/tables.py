@@ -33,7 +33,7 @@ _SUMMARY_ROWS = {
     "Launch a Debian container": ("guest", "btrfs.launch"),
     "Start a Debian container": ("guest", "btrfs.start"),
     "Run a command in a container": ("guest", "btrfs.exec_true"),
-    "Take a snapshot of the database": ("guest", "btrfs.snapshot_s"),
+    "Take a snapshot of a container": ("guest", "btrfs.snapshot_idle"),
     "Export the database": ("guest", "btrfs.export_s"),
     "Copy the database to another server": ("guest", "btrfs.remote_copy_s"),
     "List a full host, with state": ("density", "list_with_state"),
