@@ -52,4 +52,5 @@ def shrink_buffers() -> None:
     _shorten_intervals()
     budgets.RESULTS = budgets.Budget("results of finished operations", 256 << 10, budgets.RESULTS.overhead)
     garbage_collector._RELEASE_INTERVAL = 0.5
+    garbage_collector.tune_malloc()  # Otherwise the following thread would get a heap of its own.
     threading.Thread(target=_collect_garbage, daemon=True).start()
