@@ -104,6 +104,17 @@ def _files(cluster: Cluster) -> tuple[dict[Path, float], float]:
     return sizes, history
 
 
+def _is_idle_worker(thread: Path) -> bool:
+    """Return whether a thread waits in trio's pool. Their number depends on which periodic tasks have coincided."""
+    return (thread / "comm").read_text().startswith("Trio thread")  # A worker has the name of its job while it is busy.
+
+
+def _descriptors(member: Daemon) -> set[str]:
+    """Return what a member's daemon has open, for the log."""
+    assert member.process
+    return {str(link.resolve()) for link in Path(f"/proc/{member.process.pid}/fd").iterdir()}
+
+
 def _sample(cluster: Cluster) -> Sample:
     """Measure the daemons, their helper processes and their hosts."""
     sample: Sample = dict.fromkeys(TOLERANCE, 0)
@@ -119,7 +130,7 @@ def _sample(cluster: Cluster) -> Sample:
             anonymous = (process / "smaps_rollup").read_text().split("Pss_Anon:")[1].split()[0]
             sample["memory_MiB"] += int(anonymous) / 1024
             sample["descriptors"] += len(list((process / "fd").iterdir()))
-            sample["threads"] += len(list((process / "task").iterdir()))
+            sample["threads"] += sum(not _is_idle_worker(thread) for thread in (process / "task").iterdir())
     sample["cgroups"] = sum(1 for mount in detect().mounts() for _ in mount.glob(f"lxd-node.*.{_PREFIX}-*"))
     sizes, history = _files(cluster)
     sample |= {"files": len(sizes), "disk_MiB": sum(sizes.values()), "history_MiB": history}
@@ -220,6 +231,7 @@ def _soak(cluster: Cluster, minutes: int, interval: float, results: Results) -> 
     fingerprint = _prepare(cluster)
     samples = [{"minute": 0.0, **_sample_at_rest(cluster)}]
     files, _ = _files(cluster)
+    descriptors = _descriptors(cluster[1])
     errors: list[str] = []
     durations: dict[int, float] = {}
     started = time.monotonic()
@@ -246,6 +258,8 @@ def _soak(cluster: Cluster, minutes: int, interval: float, results: Results) -> 
     samples.append({"minute": round(minute, 1), **_sample_at_rest(cluster)})
     for path in sorted(_files(cluster)[0].keys() - files)[:100]:
         log(f"New since the start: {path}")
+    log("Opened since the start:", *sorted(_descriptors(cluster[1]) - descriptors))
+    log("Closed since the start:", *sorted(descriptors - _descriptors(cluster[1])))
     results.values["samples"] = samples
     results.add("cycles", number)
     results.add("kills", number // _CYCLES_PER_KILL)
