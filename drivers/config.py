@@ -491,8 +491,12 @@ class Table:
         key = self.find(name)
         return key is not None and key.name in self._ignored_names
 
-    def check(self, name: str, value: str, owner: str = "") -> None:
+    def check(self, name: str, value: str, owner: str = "", *, suggests: bool = True) -> None:
         """Validate one configuration key and its value.
+
+        Args:
+            suggests: Whether the error for an unknown key names a similar key. That search takes about 0.3 ms, so
+                turn it off if you continue after an error.
 
         Raises:
             InvalidKey: The key is unknown or the value is invalid.
@@ -503,7 +507,9 @@ class Table:
             reason = next((f". {feature} is not supported" for feature in features), "")
             if reason and not value:
                 return
-            raise InvalidKey(self._unknown.format(key=name, owner=owner) + (reason or self._suggestion(name)))
+            if suggests and not reason:
+                reason = self._suggestion(name)
+            raise InvalidKey(self._unknown.format(key=name, owner=owner) + reason)
         try:
             key.kind(value)
         except ValueError as error:

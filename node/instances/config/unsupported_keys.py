@@ -62,7 +62,7 @@ def _rejected(table: Table, config: Mapping[str, str]) -> Iterator[str]:
     """Yield the keys that are unknown or have an invalid value."""
     for key, value in config.items():
         try:
-            table.check(key, value)
+            table.check(key, value, suggests=False)
         except InvalidKey:
             yield key
 
