@@ -52,14 +52,28 @@ def read_deadline(directory: Path) -> float:
         return 0.0
 
 
-def fence_all(directory: Path) -> None:
-    """Mark all armed containers as fenced, kill their processes, and withdraw the external addresses.
+def fence_if_expired(directory: Path) -> float:
+    """Call `fence_all` if the lease has run out, and return the deadline by which that was decided."""
+    if now() < (deadline := read_deadline(directory)):
+        return deadline
+    armed = _files(directory / ARMED)
+    # This process may have been descheduled while the daemon renewed the lease and armed a starting container.
+    if now() >= (deadline := read_deadline(directory)):
+        fence_all(directory, armed)
+    return deadline
+
+
+def fence_all(directory: Path, armed: Collection[Path] | None = None) -> None:
+    """Mark the armed containers as fenced, kill their processes, and withdraw the external addresses.
 
     A start checks its file in `armed/` after it has created its first process. It therefore either fails or is killed.
+
+    Args:
+        armed: The files in `armed/`, if the caller has listed them since the lease ran out.
     """
-    for armed in _files(directory / ARMED):
+    for file in _files(directory / ARMED) if armed is None else armed:
         with suppress(FileNotFoundError):
-            armed.rename(directory / FENCED / armed.name)
+            file.rename(directory / FENCED / file.name)
     _kill_fenced(directory)
     # Last, because each request waits for the kernel's network lock, which the containers can keep busy.
     for file in _files(directory / ADDRESSES):
@@ -176,12 +190,11 @@ class _Fence:
         while self._is_current():
             if self._twin is None:
                 self._fork()
-            deadline, is_terminated = read_deadline(self._directory), self._is_terminated
-            if is_terminated or now() >= deadline:
+            if self._is_terminated:
                 fence_all(self._directory)
-            killed = _kill_fenced(self._directory)
-            if is_terminated:
                 break
+            deadline = fence_if_expired(self._directory)
+            killed = _kill_fenced(self._directory)
             self._feed(b"\0")
             _disconnect(killed & survivors)
             survivors = killed

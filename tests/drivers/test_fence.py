@@ -165,3 +165,21 @@ async def test_watchdog_fires_only_when_both_processes_are_gone(fence: Fence, mo
     finally:
         await device.write_text("V")
         run("modprobe", "-r", "softdog")
+
+
+def test_pass_that_began_before_a_renewal_spares_a_later_start(fence: Fence, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The fence reads that there is no lease. Before it acts, the daemon gets one and starts a container."""
+    for name in (fence_process.ARMED, fence_process.FENCED):
+        (fence.directory / name).mkdir(mode=0o700, parents=True)
+    read_deadline = fence_process.read_deadline
+
+    def read_and_stall(directory: Path) -> float:
+        deadline = read_deadline(directory)
+        (directory / fence_process.DEADLINE).write_text(repr(now() + 1000))
+        fence.arm("id", GROUP)
+        monkeypatch.setattr(fence_process, "read_deadline", read_deadline)
+        return deadline
+
+    monkeypatch.setattr(fence_process, "read_deadline", read_and_stall)
+    fence_process.fence_if_expired(fence.directory)
+    assert fence.registered() == {"id"} and not fence.fenced()
