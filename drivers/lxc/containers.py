@@ -537,10 +537,14 @@ _LOG_LINE = re.compile(r"^lxc \S+ \S+ ERROR +(?P<where>\S+) - \S+ - (?P<message>
 
 
 def _first_log_error(file: Path) -> str:
-    """Return the first error in a liblxc log, which is the root cause, or "" if there is none."""
+    """Return the first error in a liblxc log, which is the root cause, or "" if there is none.
+
+    If a script has failed, the second error is added, because it says what the script was for.
+    """
     if not file.exists():
         return ""
-    for line in file.read_text(errors="replace").splitlines():
-        if match := _LOG_LINE.match(line):
-            return match["message"]
-    return ""
+    lines = file.read_text(errors="replace").splitlines()
+    errors = [match["message"] for line in lines if (match := _LOG_LINE.match(line))]
+    if len(errors) > 1 and errors[0].startswith("Script "):
+        return f"{errors[1]}: {errors[0]}"
+    return errors[0] if errors else ""

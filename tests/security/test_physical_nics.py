@@ -187,7 +187,7 @@ def test_nic_returns_after_monitor_is_killed(guest: Guest, before: dict[str, Any
 @pytest.mark.release
 def test_nic_returns_after_failed_start(guest: Guest, before: dict[str, Any]) -> None:
     guest.server.patch(guest.url, {"config": {"raw.lxc": "lxc.hook.start-host = /bin/false"}, "devices": {"own": NIC}})
-    with pytest.raises(ApiError):
+    with pytest.raises(ApiError, match=r"lxc\.hook\.start-host: Script exited with status 1"):
         guest.power("start")
     assert _links(guest)["own0"] == before["own0"]
     within(10, "no extra links remain", lambda: _links(guest) == before)

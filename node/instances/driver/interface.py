@@ -14,6 +14,7 @@ from typing import Any, Protocol, TypeVar
 
 import trio
 
+from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.instance_exit import Exit
 from lxdnode.drivers.linux.files import Root
 from lxdnode.node.instances.driver.handle import DevlxdHandler, InstanceHandle
@@ -62,6 +63,14 @@ class StartSpec:
     incoming: MachineDescription | None
     permit: Path | None
     before_boot: Callable[[], Awaitable[Expanded]]
+
+    def check_permit(self, name: str) -> None:
+        """Raise DriverError if the permit of the named instance has been withdrawn."""
+        if self.permit and not self.permit.exists():
+            raise DriverError(
+                f'Cannot start instance "{name}": it is protected, and is failing over or on a member that has lost '
+                'contact with the cluster. See "lxd-node cluster status"'
+            )
 
 
 class LiveMigrationDriver(Protocol[Handle]):

@@ -245,6 +245,9 @@ class LxcDriver:
         async with start_barrier.serve_start_barrier(configuration):
             try:
                 return await self._runtime.start(configuration, paths.configuration, state)
+            except DriverError:
+                spec.check_permit(instance.name)  # liblxc reports only that a hook has failed.
+                raise
             except trio.Cancelled:
                 if not spec.held:  # A held container is stopped when its move is finalized.
                     # liblxc continues. The `starting` marker makes the next daemon process kill the result.

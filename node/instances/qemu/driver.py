@@ -184,11 +184,7 @@ class QemuDriver:
 
     async def _boot(self, instance: Expanded, live: VmHandle, spec: StartSpec, launcher: Launcher) -> None:
         """Complete the hardware of a paused machine, and let the guest run unless it is held."""
-        if spec.permit and not spec.permit.exists():
-            raise DriverError(
-                f"Cannot start {instance.name}: it is protected, and this member has lost contact with the cluster. "
-                'See "lxd-node cluster status"'
-            )
+        spec.check_permit(instance.name)
         await self._nursery.start(live.console.run)
         await hardware.set_cpus(live.machine, live.layout.cpus)
         await self._devices.attach_all(instance, live, launcher)
