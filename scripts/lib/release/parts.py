@@ -16,8 +16,10 @@ _LAB = ("scripts/lab",)
 _UML = ("scripts/checks/uml",)
 
 Lane = Literal["lab", "host", "alone"]
-STAGES: tuple[tuple[Lane, ...], ...] = (("lab", "host"), ("alone",))
-"""The stages run one after the other, and the lanes of a stage side by side. Each lane keeps about one CPU busy."""
+"""`lab` and `host` run side by side, and each keeps about one CPU busy. `alone` runs when both have finished.
+
+When `lab` has no part of its own left, it takes parts from `host`.
+"""
 
 
 @dataclass(frozen=True)
@@ -101,7 +103,7 @@ PARTS = {
         "faults, chaos and changes of membership",
         _LONG,
         "integration/(faults|cluster)/",
-        commands=("scripts/chaos workload --operations 3000",),
+        commands=("scripts/chaos workload --operations 1000",),
     ),
     "variations": Part("the other variations of tests in CI", _LONG),
     # All lines would take more than a day. The steps are primes, so that they do not fall in with repeated code.

@@ -5,13 +5,14 @@ import signal
 import subprocess
 import sys
 import time
+from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
 import msgspec
 
-from scripts.lib.release.parts import STAGES, Lane
+from scripts.lib.release.parts import Lane
 from scripts.lib.release.progress import Progress
 from tests.harness.results import STDOUT_PREFIX, Result
 
@@ -20,6 +21,13 @@ def _show(progress: Progress, text: str) -> None:
     """Print lines with the name of their part. A single write keeps them apart from those of the other lane."""
     sys.stdout.write("".join(f"[{progress.name}] {line}\n" for line in text.splitlines()))
     sys.stdout.flush()
+
+
+def _drain(queue: deque[Progress]) -> Iterator[Progress]:
+    """Take parts from a queue until it is empty. Another thread may take from the same queue."""
+    with suppress(IndexError):
+        while True:
+            yield queue.popleft()
 
 
 class Runner:
@@ -39,18 +47,24 @@ class Runner:
 
     def run(self, pending: Mapping[Progress, Sequence[str]]) -> bool:
         """Run the given tests and commands of each part in its lane. Return whether all ran and succeeded."""
+        queues: dict[Lane, deque[Progress]] = {"lab": deque(), "host": deque(), "alone": deque()}
+        for progress in pending:
+            queues[progress.part.lane].append(progress)
+        outcomes = []
 
-        def run_lane(lane: Lane) -> list[bool]:
+        def run_queues(*lanes: Lane) -> None:
             try:
-                return [
-                    self._run_part(progress, tests) for progress, tests in pending.items() if progress.part.lane == lane
-                ]
+                for lane in lanes:
+                    for progress in _drain(queues[lane]):
+                        outcomes.append(self._run_part(progress, pending[progress]))
             except BaseException:
                 self.interrupt()  # The error would otherwise show only when the other lane ends, hours later.
                 raise
 
         with ThreadPoolExecutor() as threads:
-            outcomes = [outcome for lanes in STAGES for lane in threads.map(run_lane, lanes) for outcome in lane]
+            for future in (threads.submit(run_queues, "lab", "host"), threads.submit(run_queues, "host")):
+                future.result()
+            threads.submit(run_queues, "alone").result()
         return all(outcomes) and not self._is_interrupted
 
     def _run_part(self, progress: Progress, pending: Sequence[str]) -> bool:

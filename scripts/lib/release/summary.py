@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from scripts.lib.release.parts import PARTS, STAGES
+from scripts.lib.release.parts import PARTS
 from tests.harness.results import ROOT, Result
 
 SUMMARY = ROOT / "tests/release-summary.md"
@@ -21,7 +21,7 @@ A row says nothing about code that is newer than its commit. If the tests of a p
 gives the number of tests for each commit. A command, such as a run of the random workload, counts as one test. The
 last column has the API extensions whose tests passed with real components.
 
-With two lanes side by side, these durations add up to {hours:.1f} hours.
+Divided evenly between the two lanes, these durations add up to {hours:.1f} hours.
 
 | Part | Passed | Failed | Skipped | Minutes | Commit | Verified extensions |
 |---|--:|--:|--:|--:|---|---|
@@ -84,5 +84,6 @@ def write_summary(rows: Mapping[str, Row], path: Path = SUMMARY) -> None:
         extensions = ", ".join(f"`{extension}`" for extension in row.extensions)
         cells = (f"`{name}`", row.passed, row.failed, row.skipped, row.minutes, row.commits, extensions)
         table += f"| {' | '.join(map(str, cells))} |\n"
-    minutes = sum(max(minutes_by_lane[lane] for lane in lanes) for lanes in STAGES)
+    lab = minutes_by_lane["lab"]
+    minutes = max(lab, (lab + minutes_by_lane["host"]) / 2) + minutes_by_lane["alone"]
     path.write_text(_HEAD.format(hours=minutes / 60) + table)

@@ -43,11 +43,12 @@ def test_row_names_every_commit_and_only_verified_extensions() -> None:
     assert summarize(results[:2]).commits == "01234567"
 
 
-def test_total_is_the_longer_lane_and_what_runs_alone(tmp_path: Path) -> None:
-    minutes = {"zfs": 120, "lvm": 60, "ui": 150, "load": 30, "deleted-part": 600}
+@pytest.mark.parametrize(("host_minutes", "hours"), [(150, 3.5), (300, 4.5)])
+def test_total_shares_only_host_parts_between_the_lanes(tmp_path: Path, host_minutes: int, hours: float) -> None:
+    minutes = {"zfs": 120, "lvm": 60, "ui": host_minutes, "load": 30, "deleted-part": 600}
     rows = {name: Row(1, 0, 0, duration, "01234567", ()) for name, duration in minutes.items()}
     write_summary(rows, tmp_path / "summary.md")
-    assert "add up to 3.5 hours" in (tmp_path / "summary.md").read_text()
+    assert f"add up to {hours} hours" in (tmp_path / "summary.md").read_text()
 
 
 def test_only_a_complete_part_replaces_its_row(tmp_path: Path) -> None:
@@ -144,6 +145,16 @@ def test_lanes_run_side_by_side_and_their_parts_in_turn(tmp_path: Path) -> None:
         ("lab", "touch lab; until test -e host; do sleep 0.01; done; touch met"),
         ("lab", "test -e met && touch lab-done"),
         ("host", "touch host; until test -e lab; do sleep 0.01; done; touch host-done"),
+    )
+    assert Runner(COMMIT).run(pending)
+
+
+def test_idle_lab_lane_takes_a_host_part(tmp_path: Path) -> None:
+    pending = parts_with(
+        tmp_path,
+        ("lab", "true"),
+        ("host", "touch first; until test -e second; do sleep 0.01; done"),
+        ("host", "touch second; until test -e first; do sleep 0.01; done"),
     )
     assert Runner(COMMIT).run(pending)
 
