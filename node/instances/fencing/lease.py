@@ -52,6 +52,13 @@ class NoLease(Unavailable):
     """
 
 
+class HandingOver(NoLease):
+    """A protected instance may not start on this member, because its failover to another member has been requested.
+
+    If the instance is meant to run, the new member starts it. This member starts it if the failover is aborted.
+    """
+
+
 class LeaseHolder:
     """Keeps this member's lease, which is the cluster's time-limited permission to run protected instances.
 
@@ -125,6 +132,7 @@ class LeaseHolder:
 
         Raises:
             NoLease: This member has no lease. If the instance is meant to run, it starts once there is one.
+            HandingOver: A failover of the instance has been requested.
             NodeError: The instance has failed over.
         """
         id = instance.id
@@ -141,7 +149,7 @@ class LeaseHolder:
                     await self._next_step()
             if self.is_handing_over(id):  # With a lease, this daemon knows every handover that it has confirmed.
                 self._refused.add(id)
-                raise NoLease(f'Cannot start instance "{instance.name}": it is failing over. Try again afterwards')
+                raise HandingOver(f'Cannot start instance "{instance.name}": it is failing over. Try again afterwards')
             file = self.fence.arm(id, self._cgroup_of(instance)) if self.is_held else None
             if not self.is_held:  # Checked again, because the fence may have passed just before the registration.
                 self._refused.add(id)

@@ -27,7 +27,7 @@ from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.driver.run_state import Event
 from lxdnode.node.instances.failover_policy import is_protected, pools_of, should_run
 from lxdnode.node.instances.failures import failure_of, is_looping
-from lxdnode.node.instances.fencing.lease import LeaseHolder, NoLease
+from lxdnode.node.instances.fencing.lease import HandingOver, LeaseHolder, NoLease
 from lxdnode.node.instances.intents import wait_for_recovery
 from lxdnode.node.instances.lifecycle.held_allocations import HeldAllocations
 from lxdnode.node.instances.lifecycle.inflight import Transfers
@@ -416,7 +416,8 @@ class Lifecycle:
             except Exception as error:
                 power = "RUNNING" if isinstance(error, NoLease) else ""  # It then starts later, here or elsewhere.
                 await self._reports.report(id, STOPPED, "instance-stopped", power=power)
-                raise
+                if not isinstance(error, HandingOver):  # The failover completes the restart.
+                    raise
 
     @asynccontextmanager
     async def stopped(self, id: str, *, stateful: bool = False) -> AsyncIterator[None]:

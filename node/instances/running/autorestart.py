@@ -19,7 +19,7 @@ from lxdnode.node.errors import NodeError, error_message
 from lxdnode.node.instances.driver.handle import InstanceHandle
 from lxdnode.node.instances.failover_policy import should_run
 from lxdnode.node.instances.failures import is_outage
-from lxdnode.node.instances.fencing.lease import LeaseHolder, NoLease
+from lxdnode.node.instances.fencing.lease import HandingOver, LeaseHolder, NoLease
 from lxdnode.node.instances.running.exit_policy import (
     STABLE_TIME,
     ExitFacts,
@@ -118,12 +118,19 @@ class AutoRestarts:
 
         The error is raised and recorded. If the error may be temporary, the start is repeated in the background.
 
+        It is no error if a requested failover prevents the start, because that failover starts the instance. The
+        failover waits for the instance's lock before its last replication, so it includes the caller's changes.
+
         Args:
             reason: Begins the record of the failure, such as "it did not start with its daemon".
             attempts: The number of attempts that remain, including the one in the block.
         """
         try:
             yield
+        except HandingOver:
+            instance = self._reports.expand_with_pending(id)
+            if instance.status.stateful or not should_run(instance):  # A failover does not restore a checkpoint.
+                raise
         except NoLease:
             raise  # The instance starts once there is a lease, here or on another member.
         except Exception as error:
