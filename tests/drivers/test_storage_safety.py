@@ -323,7 +323,8 @@ async def test_operation_in_a_pool_that_fills_leaves_old_or_new_contents(
         expected = await add_volumes(pool)
         other = await stack.enter_async_context(with_same_data(pool, tmp_path))
         failures = []
-        for name, operation in OPERATIONS.items():
+        # Growing comes last. ext4 writes the new inode tables at a random later time, which would use up the room.
+        for name, operation in sorted(OPERATIONS.items(), key=lambda item: item[0] == "grow"):
             async with nearly_full(pool, room=2 * MIB):
                 try:
                     await operation.run(pool, other)
