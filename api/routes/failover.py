@@ -109,6 +109,7 @@ async def show_diverged(request: ApiRequest) -> Response:
 async def open_diverged(request: ApiRequest) -> Response:
     """Turn diverged data into the stopped instances of its `opens_as`, with their snapshots and custom volumes.
 
+    The instances have no NICs, so that they cannot write to the live service.
     The client must also be allowed to access the files of the project's instances, and to create those volumes.
     """
     request.require(Entitlement.FILES)

@@ -183,7 +183,8 @@ def open_diverged(directory: str | None, project: str, name: str) -> None:
     Use "lxd-node file pull" to read the files of a stopped container and of its volumes. When you are done,
     delete the new instances and their volumes.
 
-    Nothing is started, and the new instances get none of the addresses and ports of the live instances.
+    Nothing is started. The new instances have no network, so that they cannot write to the live service if you start
+    them. To connect one on purpose, run "lxd-node config device add INSTANCE lan nic network=NETWORK".
     """
     client = Client(state_directory(directory))
     copy = client.request("GET", _diverged_url(project, name))
@@ -195,6 +196,10 @@ def open_diverged(directory: str | None, project: str, name: str) -> None:
         option = "" if project == "default" else project
         example = shell_command("lxd-node file pull -r", f"{copy['opens_as'][0]}/PATH", ".", project=option)
         echo(f"Nothing was started. To copy files out of a stopped container and its volumes, run: {example}")
+        connect = shell_command(
+            "lxd-node config device add", copy["opens_as"][0], "lan", "nic", "network=NETWORK", project=option
+        )
+        echo(f"Opened instances have no network, to protect the live service. To connect one anyway, run: {connect}")
 
 
 @diverged.command("discard")

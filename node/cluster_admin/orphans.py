@@ -449,16 +449,17 @@ def _check_project_exists(view: View, project: str) -> None:
 def _as_separate_instance(view: View, saved: BackupInstance, name: str, expanded: Devices) -> BackupInstance:
     """Keep the data that a failover has left behind from competing with the instance, which runs elsewhere.
 
-    It gets none of that instance's ports, nor an address from a profile, and its disks refer to the volumes that were
-    left with it. `db.as_copy` removes the rest.
+    The new instance has no network, and its disks refer to the volumes that were left with it. `db.as_copy` removes the
+    rest. Rejected: an overlay of its own, as the copy of a stack gets. The old files may name the live service by its
+    public address, which NAT would reach, and a project may not be allowed to have networks.
     """
     _original, marker, time = name.partition("/")[0].rpartition(MARKER)
     if not marker:
         return saved
     devices = dict(saved.devices)
     for key, device in expanded.items():
-        if device.get("type") == "proxy" or (key not in saved.devices and identity.has_address(device)):
-            devices[key] = {"type": "none"}
+        if (harmless := identity.isolated_device(device)) != device:
+            devices[key] = harmless
         elif attaches_volume(device) and not failover_policy.is_replicated(view, device["pool"]):
             devices[key] = {"type": "none"}  # A volume on shared storage has gone with the instance.
         elif attaches_volume(device):

@@ -10,13 +10,12 @@ import re
 from collections.abc import Mapping
 from dataclasses import replace
 
-from lxdnode.drivers.config import is_true, split_list
+from lxdnode.drivers.config import split_list
 from lxdnode.drivers.network import dns_aliases
+from lxdnode.node.instances.config import identity
 from lxdnode.node.instances.db import InstanceSpec
 from lxdnode.node.offsite_backups.manifest import SavedInstance, SavedNetwork
 from lxdnode.node.records.instance_keys import STACK
-
-_EXCLUSIVE_DEVICES = ("infiniband", "nic", "pci", "proxy", "unix-block", "usb")
 
 
 def renamed(name: str, stack: str, new: str) -> str:
@@ -62,17 +61,18 @@ def isolated(
     warnings = []
     for name, device in devices.items():
         original = saved.expanded_devices.get(name, {})
+        harmless = identity.isolated_device(device)
         if original.get("type") == "nic" and original.get("network") in networks:
             own[name] = _with_alias(original, saved.own.name, spec.name) | {"network": networks[original["network"]]}
             addresses[name] = saved.own.overlay_addresses.get(name, [])
             key = f"volatile.{name}.hwaddr"  # An IPv6 address follows from it.
             config |= {key: saved.own.config[key]} if key in saved.own.config else {}
-        elif device["type"] in _EXCLUSIVE_DEVICES:
-            own[name] = {"type": "none"}
+        elif harmless["type"] != device["type"]:
+            own[name] = harmless
             what = f"on {device['network']}" if "network" in device else device.get("listen") or device["type"]
             warnings.append(f'The device "{name}" ({what}) is left out, so that the copy cannot disturb the original')
-        elif _is_writable_outside(device):
-            own[name] = {**device, "readonly": "true"}
+        elif harmless != device:
+            own[name] = harmless
             warnings.append(f"{device['source']} is mounted read-only, because the original writes to it")
     return replace(spec, config=config, devices=own, overlay_addresses=addresses), warnings
 
@@ -83,8 +83,3 @@ def _with_alias(nic: Mapping[str, str], name: str, new_name: str) -> dict[str, s
     if not aliases or name in (*aliases, new_name):
         return dict(nic)
     return {**nic, dns_aliases.KEY: ",".join([*aliases, name.lower()])}
-
-
-def _is_writable_outside(device: Mapping[str, str]) -> bool:
-    is_outside = device["type"] == "disk" and device.get("source", "").startswith(("/", "ceph:", "cephfs:"))
-    return is_outside and not is_true(device.get("readonly"))

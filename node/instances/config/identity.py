@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterator, Mapping
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
-from lxdnode.drivers.config import split_list, without_empty
+from lxdnode.drivers.config import is_true, split_list, without_empty
 from lxdnode.drivers.devices.disk import attaches_volume, mounts_host_path
 from lxdnode.drivers.network import dns_aliases
 from lxdnode.drivers.network.allocation import NONE
@@ -55,6 +55,7 @@ TRAITS = {
 _KEYS = [key for trait in TRAITS.values() for key in trait.keys]
 _NIC_KEYS = {key for trait in TRAITS.values() for key in trait.nic_keys}
 _BRIDGE_KEYS = {key for trait in TRAITS.values() if trait.stays_on_bridge for key in trait.nic_keys}
+_EXCLUSIVE_DEVICES = ("infiniband", "nic", "pci", "proxy", "unix-block", "usb")
 
 
 def remove(
@@ -138,9 +139,17 @@ def lost_traits(original: Instance, copy: Instance) -> list[str]:
     return [name for name, trait in TRAITS.items() if keys & {*trait.keys} or nic_keys & {*trait.nic_keys}]
 
 
-def has_address(device: Mapping[str, str]) -> bool:
-    """Return whether a device is a NIC with an address or a host interface that two instances cannot share."""
-    return bool(_of_nic(device, is_bridged=False).keys() - {dns_aliases.KEY})
+def isolated_device(device: Mapping[str, str]) -> dict[str, str]:
+    """Return a device for a copy that must not be able to disturb its original, or to write to the original's data.
+
+    NICs, proxies and the host's hardware become devices of the type `none`. Paths outside the pools become read-only.
+    """
+    if device.get("type") in _EXCLUSIVE_DEVICES:
+        return {"type": "none"}
+    is_outside = device.get("type") == "disk" and device.get("source", "").startswith(("/", "ceph:", "cephfs:"))
+    if is_outside and not is_true(device.get("readonly")):
+        return {**device, "readonly": "true"}
+    return dict(device)
 
 
 def bridged_nics(view: View, project: str, devices: _Devices) -> list[str]:

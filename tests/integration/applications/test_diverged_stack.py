@@ -22,7 +22,7 @@ def cluster(directory: Path, image: bytes) -> Iterator[Cluster]:
         yield created
 
 
-def test_opened_stack_is_readable_and_takes_no_requests(
+def test_opened_stack_is_readable_and_cut_off_from_the_live_stack(
     cluster: Cluster, cluster_registry: Registry, tmp_path: Path
 ) -> None:
     neighbor = Neighbor(cluster)
@@ -78,3 +78,14 @@ def test_opened_stack_is_readable_and_takes_no_requests(
     assert set(after.acknowledged) <= live.rows & live.files
     assert (old_rows(), old_files()) == (rows, files)
     within(30, "no diverged data is listed", lambda: not failover.diverged_data(api))
+
+    def send_row(row: int) -> bool:
+        """Have the opened web service store a row, and return whether the live database has got that row."""
+        script = f"echo row {row} | timeout 5 nc 127.0.0.1 {uploads.PORT}; true"
+        api.lxc("exec", web, "--", "sh", "-c", script)
+        return row in uploads.stored(api, "shop").rows
+
+    assert not send_row(2_000_000)
+    [network] = (nic["network"] for nic in api.get("/1.0/instances/shop-web")["devices"].values() if "network" in nic)
+    api.command("config", "device", "add", web, "lan", "nic", f"network={network}")
+    within(60, "the connected copy reaches the live database", lambda: send_row(2_000_001))

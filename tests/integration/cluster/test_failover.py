@@ -308,9 +308,9 @@ def check_diverged_data(api: Daemon, old: Daemon) -> None:
     assert api.lxc("file", "pull", f"{name}/data/note", "-").stdout == b"diverged"
     api.lxc("start", name)
     assert api.lxc("exec", name, "--", "cat", "/root/note", "/data/note").stdout == b"diverged" * 2
-    opened, original = (api.get(f"/1.0/instances/{one}")["expanded_config"] for one in (name, NAME))
-    assert opened["volatile.eth0.hwaddr"] != original["volatile.eth0.hwaddr"]
-    assert len(api.get(f"/1.0/instances/{name}/snapshots")) == 1
+    assert api.lxc("exec", name, "--", "ls", "/sys/class/net").stdout.split() == [b"lo"]
+    [snapshot] = api.get(f"/1.0/instances/{name}/snapshots?recursion=1")
+    assert snapshot["expanded_devices"]["eth0"] == {"type": "none"}
     assert api.get(f"{VOLUME.replace('data', volume)}/snapshots")[0].endswith("/kept")
     api.lxc("delete", "--force", name)
     api.lxc("storage", "volume", "delete", "default", volume)

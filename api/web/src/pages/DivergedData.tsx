@@ -35,7 +35,7 @@ function Actions({ copy }: { copy: DataCopy }) {
         icon={FolderOpen}
         name={`Open ${name}`}
         disabled={!!copy.problem}
-        done={`Opened ${copy.opens_as.join(", ") || name}. Nothing was started. To read the data, open Files on the new instance's page`}
+        done={`Opened ${copy.opens_as.join(", ") || name}. Nothing was started, and opened instances have no network. To read the data, open Files on the new instance's page`}
         run={() => call("POST", url)}
       />
       <Menu name={`More actions for ${name}`}>
