@@ -21,6 +21,7 @@ from lxdnode.drivers.restic.repository import Repository, Snapshot
 from lxdnode.drivers.storage.base import ContentType
 from lxdnode.node.errors import NodeError
 from lxdnode.node.exports.format import BackupInstance
+from lxdnode.node.records.external_addresses import LoadBalancer
 from lxdnode.node.records.images import Image
 from lxdnode.node.records.instance_keys import STACK
 from lxdnode.node.records.instances import Config, Devices
@@ -94,6 +95,18 @@ class SavedForward(msgspec.Struct):
     record: Forward
 
 
+class SavedLoadBalancer(msgspec.Struct):
+    """A saved load balancer on the overlay `network`.
+
+    Attributes:
+        instances: The names of the saved instances that had the backends' addresses, by the names of the backends.
+    """
+
+    network: str
+    record: LoadBalancer
+    instances: dict[str, str]
+
+
 class SavedImage(msgspec.Struct):
     """An image's record in a backup, and its aliases as (name, description).
 
@@ -154,8 +167,8 @@ class Manifest(msgspec.Struct):
         sequence: The backup's sequence number, for people who restore without lxd-node.
         left_out: The instances' volumes that have opted out of backups. They have no tree.
         others: The other instances that are saved together with `instance`.
-        networks: The overlays that belong to the instances' stacks. `forwards` has their fixed addresses, and `acls`
-            the ACLs that they need.
+        networks: The overlays that belong to the instances' stacks. `forwards` and `load_balancers` have their fixed
+            addresses, and `acls` the ACLs that they need.
     """
 
     instance: SavedInstance | None = None
@@ -170,6 +183,7 @@ class Manifest(msgspec.Struct):
     networks: list[SavedNetwork] = []
     acls: list[Acl] = []
     forwards: list[SavedForward] = []
+    load_balancers: list[SavedLoadBalancer] = []
     version: int = MANIFEST_VERSION
 
     @property

@@ -240,7 +240,7 @@ class Restores:
                 await self._mark(intent, {root.instance: intent.backup for root in intent.roots})
                 await progress.save(msgspec.structs.replace(intent, phase="decided"))
         if intent.stack.started:
-            for saved in plan.networks.forwards:
+            for saved in plan.networks.addresses:
                 with suppress(NodeError):  # The status of the address has the cause.
                     await wait_until_applied(self._node, saved.record.listen_address)
         operation.update(metadata={**(operation.metadata or {}), "snapshot": intent.snapshot})
@@ -480,7 +480,7 @@ class Restores:
             if intent.phase == "committing":
                 await self._complete(intent)
                 await progress.save(msgspec.structs.replace(intent, phase="starting"))
-            problems = await self._networks.add_forwards(intent.networks, intent.requestor)
+            problems = await self._networks.add_addresses(intent.networks, intent.requestor)
             problems += await self._start_in_order(intent.stack.started, self._instances.lifecycle.start)
             if problems:
                 raise Abandoned(". ".join(["All data has been restored", *problems]))

@@ -260,7 +260,7 @@ class Plan:
 def _network_changes(plan: NetworkPlan) -> list[RestoreChange]:
     project = plan.project
     renumbered = ["The network gets the subnet back that it had at the time of the backup"]
-    new = [saved.record.listen_address for saved in plan.forwards if saved.record.listen_address not in plan.existing]
+    new = [saved.record.listen_address for saved in plan.addresses if saved.record.listen_address not in plan.existing]
     return [
         *(RestoreChange("create", "network-acl", project, record.name) for record in plan.acls),
         *(RestoreChange("create", "network", project, network.name) for network in plan.created),
@@ -478,6 +478,8 @@ class Planner:
         networks = self._plan_networks(instances)
         if options.stack and not options.is_copy and networks.project:
             networks = self._with_ports(networks, instances, [newcomer.id for newcomer in newcomers])
+        if not options.is_copy and networks.project:
+            networks = self._with_load_balancers(networks, instances)
         instances = [self._with_network_warnings(instance, networks) for instance in instances]
         return Plan(volumes, instances, networks, bool(options.stack), newcomers)
 
@@ -550,6 +552,13 @@ class Planner:
         present = [*new, *(instance.id for instance in instances if instance.is_replaced)]
         yielding = present if self._options.may_edit_networks else []
         return stack_networks.with_ports_of_stack(self._view, networks, self._manifest, names, yielding, new)
+
+    def _with_load_balancers(self, networks: NetworkPlan, instances: Sequence[PlannedInstance]) -> NetworkPlan:
+        """Give the restored instances their places in load balancers back."""
+        names = {instance.saved.own.name: instance.spec.name for instance in instances}
+        created = {instance.saved.own.name: instance.spec.name for instance in instances if not instance.is_replaced}
+        replaced = {saved: name for saved, name in names.items() if self._options.stack and saved not in created}
+        return stack_networks.with_load_balancers(self._view, networks, self._manifest, created, replaced)
 
     def _with_network_warnings(self, instance: PlannedInstance, networks: NetworkPlan) -> PlannedInstance:
         created = {network.name for network in networks.created}

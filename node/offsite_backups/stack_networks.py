@@ -22,11 +22,12 @@ from lxdnode.node.instances import db as instance_db
 from lxdnode.node.networks import acls, forwards
 from lxdnode.node.networks import db as network_db
 from lxdnode.node.networks.manager import Networks
-from lxdnode.node.offsite_backups.manifest import Manifest, SavedForward, SavedNetwork
+from lxdnode.node.offsite_backups import stack_load_balancers
+from lxdnode.node.offsite_backups.manifest import Manifest, SavedForward, SavedLoadBalancer, SavedNetwork
 from lxdnode.node.projects import external_addresses
 from lxdnode.node.reconcile import per_member_db
 from lxdnode.node.records import stacks
-from lxdnode.node.records.external_addresses import HOLDINGS, bound_forwards, find_service, holding_of
+from lxdnode.node.records.external_addresses import HOLDINGS, LOAD_BALANCERS, bound_forwards, find_service, holding_of
 from lxdnode.node.records.instance_keys import STACK
 from lxdnode.node.records.instances import Expanded
 from lxdnode.node.records.networks import (
@@ -50,6 +51,7 @@ from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx, View
 
 T = TypeVar("T")
+_SavedAddress = SavedForward | SavedLoadBalancer
 _SUBNET_KEYS = ("ipv4.address", "ipv6.address")
 _RANGE_KEYS = ("ipv4.dhcp.ranges", "ipv6.dhcp.ranges")
 
@@ -60,7 +62,7 @@ class NetworkPlan(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         acls: The ACLs to create. Likewise `created`, for overlays.
         renumbered: The overlays that exist, and get their saved subnets back.
-        forwards: The fixed addresses to create, or the targets to add to those that exist.
+        forwards: The forwards to create, or the targets to add to those that exist. Likewise `load_balancers`.
         existing: The saved fixed addresses that still exist.
         unavailable: Why a saved fixed address is left out, by address.
         yielding: The IDs of the instances that give saved ports back to the restored instances.
@@ -72,10 +74,16 @@ class NetworkPlan(msgspec.Struct, frozen=True, kw_only=True):
     created: list[SavedNetwork] = []
     renumbered: list[SavedNetwork] = []
     forwards: list[SavedForward] = []
+    load_balancers: list[SavedLoadBalancer] = []
     existing: list[str] = []
     unavailable: dict[str, str] = {}
     yielding: list[str] = []
     misdirected: dict[str, list[str]] = {}
+
+    @property
+    def addresses(self) -> list[_SavedAddress]:
+        """The forwards and the load balancers."""
+        return [*self.forwards, *self.load_balancers]
 
 
 # Saving
@@ -105,6 +113,7 @@ def add_to(manifest: Manifest, view: View, instances: Sequence[Expanded]) -> Non
                 targets[key] = Target(instance=saved_names[binding.instance])
         if targets and id in overlays:
             manifest.forwards = [*manifest.forwards, SavedForward(overlays[id].name, _with_only(record, targets))]
+    manifest.load_balancers = list(stack_load_balancers.to_save(view, overlays, own, saved_names))
 
 
 def _acl_names(configs: Sequence[Mapping[str, str]]) -> set[str]:
@@ -231,6 +240,44 @@ def with_ports_of_stack(
     )
 
 
+def with_load_balancers(
+    view: View, planned: NetworkPlan, manifest: Manifest, created: Mapping[str, str], replaced: Mapping[str, str]
+) -> NetworkPlan:
+    """Extend a plan by the load balancers that led to the restored instances. Call this after `with_ports_of_stack`.
+
+    Args:
+        created: The names of the instances that are created and get their fixed addresses back, by their saved names.
+        replaced: Likewise, the instances that the restore of a whole stack overwrites.
+    """
+    # An overlay cannot get its subnet back while a load balancer has backends in the present one, so the user has had
+    # to delete that load balancer.
+    new_networks = {network.name for network in (*planned.created, *planned.renumbered) if created or replaced}
+    restored = []
+    misdirected = dict(planned.misdirected)
+    for saved in manifest.load_balancers:
+        address = saved.record.listen_address
+        is_new = saved.network in new_networks
+        part = stack_load_balancers.plan(view, planned.project, saved, created, replaced, is_network_new=is_new)
+        if part.record.backends:
+            restored.append(part)
+            warnings = stack_load_balancers.misdirected(view, planned.project, part, planned.yielding)
+        else:
+            is_taken = find_service(view, address) is not None and not _exists(view, planned, saved)
+            names = sorted({replaced[name] for name in saved.instances.values() if name in replaced and is_taken})
+            warnings = [f"The address is no longer the load balancer that led to {name}" for name in names]
+        if warnings:
+            misdirected[address] = [*misdirected.get(address, []), *warnings]
+    return msgspec.structs.replace(planned, load_balancers=restored, misdirected=misdirected)
+
+
+def _exists(view: View, planned: NetworkPlan, saved: _SavedAddress) -> bool:
+    """Return whether a saved forward or load balancer is still on its network."""
+    network = find_network_id(view, saved.network, planned.project) or ""
+    if isinstance(saved, SavedForward):
+        return view.get(FORWARDS, saved.record.key, network) is not None
+    return view.get(LOAD_BALANCERS, saved.record.listen_address, network) is not None
+
+
 def _is_replaceable(present: Forward, key: str, yielding: Collection[str]) -> bool:
     """Return whether a restore may set a target of a forward: it has no instance, or one of the IDs in `yielding`."""
     target = present.targets.get(key)
@@ -243,7 +290,7 @@ def _subnets(config: Mapping[str, str]) -> list[str]:
     return [config.get(key, "") for key in _SUBNET_KEYS]
 
 
-def _check_available(tx: Tx, planned: NetworkPlan, saved: SavedForward) -> bool:
+def _check_available(tx: Tx, planned: NetworkPlan, saved: _SavedAddress) -> bool:
     """Raise NodeError unless a restore can have a fixed address. Return whether the address is new to the cluster."""
     address = saved.record.listen_address
     network = find_network_id(tx, saved.network, planned.project)
@@ -309,6 +356,14 @@ def add_forward(tx: Tx, planned: NetworkPlan, saved: SavedForward) -> None:
         forwards.put(tx, network, merged, find_instance)
 
 
+def add_address(tx: Tx, planned: NetworkPlan, saved: _SavedAddress) -> None:
+    """Restore one of a plan's forwards or load balancers."""
+    if isinstance(saved, SavedForward):
+        add_forward(tx, planned, saved)
+    else:
+        stack_load_balancers.add(tx, planned.project, saved, planned.yielding)
+
+
 class NetworkRestores:
     """Carries out the steps of a `NetworkPlan`. Each can be repeated after a crash, except for `create`."""
 
@@ -322,9 +377,9 @@ class NetworkRestores:
         usable = []
         existing = []
         unavailable = {}
-        for saved in planned.forwards:
+        for saved in planned.addresses:
             address = saved.record.listen_address
-            if view.get(FORWARDS, saved.record.key, find_network_id(view, saved.network, planned.project) or ""):
+            if _exists(view, planned, saved):
                 existing.append(address)
                 usable += [saved] if is_permitted else []  # Its own targets find the restored instances anyway.
                 continue
@@ -340,7 +395,13 @@ class NetworkRestores:
                 unavailable[address] = error_message(error)
             else:
                 usable.append(saved)
-        return msgspec.structs.replace(planned, forwards=usable, existing=existing, unavailable=unavailable)
+        return msgspec.structs.replace(
+            planned,
+            forwards=[saved for saved in usable if isinstance(saved, SavedForward)],
+            load_balancers=[saved for saved in usable if isinstance(saved, SavedLoadBalancer)],
+            existing=existing,
+            unavailable=unavailable,
+        )
 
     async def create(self, planned: NetworkPlan, requestor: str) -> None:
         """Create the missing ACLs and overlays."""
@@ -367,15 +428,15 @@ class NetworkRestores:
             for id in await self._commit(partial(_renumber, planned=planned, member=self._node.member), requestor):
                 await self._networks.await_applied(id)
 
-    async def add_forwards(self, planned: NetworkPlan, requestor: str) -> list[str]:
+    async def add_addresses(self, planned: NetworkPlan, requestor: str) -> list[str]:
         """Give the restored instances their fixed addresses back.
 
         Returns an error message for each address that could not be restored, for example because it is now in use.
         """
         problems = []
-        for saved in planned.forwards:
+        for saved in planned.addresses:
             try:
-                await self._commit(partial(add_forward, planned=planned, saved=saved), requestor)
+                await self._commit(partial(add_address, planned=planned, saved=saved), requestor)
             except (AlreadyExists, Forbidden, Invalid, NotFound) as error:
                 problems.append(f"The address {saved.record.listen_address} was not restored: {error_message(error)}")
         return problems

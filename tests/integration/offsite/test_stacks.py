@@ -141,6 +141,45 @@ def test_scheduled_backup_restores_the_stack_and_a_harmless_copy(
     compose(api, path, "down", "--volumes")
 
 
+def test_restored_stack_is_reachable_through_its_load_balancer(
+    cluster: Cluster, registry: Registry, neighbor: Neighbor, tmp_path: Path
+) -> None:
+    api = cluster[1]
+    address = address_of(neighbor, 210)
+    grant = {"restricted.networks.subnets": f"{address}/32"}
+    api.post("/1.0/projects", {"name": "mall", "config": {"restricted": "true", "features.networks": "true"} | grant})
+    api.put("/1.0/profiles/default?project=mall", {"devices": {"root": PROFILE["devices"]["root"]}})
+    registry.login(api, "mall")
+    scope = "--project=mall"
+    document = uploads.document(f"{registry.address}/shell:1")
+    del document["services"]["web"]["ports"]
+    path = write_stack(tmp_path / "store", document)
+    compose(api, path, "up", scope)
+    web = instances(api, "store", "mall")["web"]
+    network = f"/1.0/networks/{web['devices']['eth0']['network']}"
+    leases = api.get(f"{network}/leases?project=mall")
+    target = next(lease["address"] for lease in leases if lease["hostname"] == web["name"] and "." in lease["address"])
+    balancer = {
+        "listen_address": address,
+        "backends": [{"name": "web", "target_address": target}],
+        "ports": [{"protocol": "tcp", "listen_port": str(uploads.PORT), "target_backend": ["web"]}],
+    }
+    api.post(f"{network}/load-balancers?project=mall", balancer)
+    backup(api, "run", scope, "store")
+    assert address not in backup(api, "restore", scope, "store", "--name=trial", "--dry-run")
+
+    api.delete(f"{network}/load-balancers/{address}?project=mall")
+    compose(api, path, "down", scope, "--volumes")
+    api.lxc("project", "unset", "mall", *grant)
+    assert f"Do not restore the address {address}" in backup(api, "restore", scope, "store", "--dry-run")
+    api.patch("/1.0/projects/mall", {"config": grant})
+    backup(cluster[2], "restore", scope, "store")
+    with uploads.Uploader(neighbor.host, address) as client:
+        client.wait_for_uploads()
+    api.delete(f"{network}/load-balancers/{address}?project=mall")
+    compose(api, path, "down", scope, "--volumes")
+
+
 def test_instances_that_form_a_stack_are_due_together(cluster: Cluster) -> None:
     api = cluster[1]
     schedules = {"early": "0 0 1 1 *", "late": "0 0 1 7 *"}
