@@ -102,6 +102,27 @@ class _VolumeFiles:
         self._client.request("POST", url, body, headers)
 
 
+def _running_writer(volume: str, overwritten: Mapping[str, str], site: ProjectObjects) -> str:
+    """Return a problem if a service may write to one of the `Volume.overwritten` directories, or else ""."""
+    for path, label in overwritten.items():
+        for name, instance in sorted(site.instances.items()):
+            mounted = plan.mounted_paths(volume, instance["devices"])
+            overlaps = any(edits.is_within(path, other) or edits.is_within(other, path) for other in mounted)
+            is_restarting = (instance.get("failure") or {}).get("is_restarting")
+            if overlaps and (instance["status"] != "Stopped" or is_restarting):
+                return (
+                    f"--overwrite-copy: {name} is running, and could write its old data back into {label}. "
+                    'Run "lxd-node compose stop" first'
+                )
+    return ""
+
+
+def check_still_stopped(project: Project, volume: Volume) -> None:
+    """Raise ApiError if a service has started since the plan, and mounts a directory that is to be overwritten."""
+    if volume.overwritten and (problem := _running_writer(volume.name, volume.overwritten, project.observe())):
+        raise ApiError(problem)
+
+
 def apply(project: Project, volume: Volume, mounted: Collection[str]) -> None:
     """Apply the local edits to the writable copy in `volume`, and then record which files were copied.
 
@@ -167,8 +188,11 @@ class Copies:
                 for name, (stored, comparison) in self._compared.items()
                 if _VolumeFiles(self._project, stack.volumes[name]).read_record() == stored
             }
-        volumes = {name: replace(stack.volumes[name], comparison=found[1]) for name, found in self._compared.items()}
-        return replace(stack, volumes=stack.volumes | volumes)
+        volumes = dict(stack.volumes)
+        for name, (_stored, comparison) in self._compared.items():
+            overwritten = self._overwritten(volumes[name].content)
+            volumes[name] = replace(volumes[name], comparison=comparison, overwritten=overwritten)
+        return replace(stack, volumes=volumes)
 
     def save_records(self, stack: Stack) -> None:
         """Update each volume's list of copied files, if that list is out of date although no file needs an edit.
@@ -195,7 +219,7 @@ class Copies:
                 files = _VolumeFiles(self._project, stack.volumes[name])
                 stored = files.read_record()
                 record = edits.decode(stored)
-                if writers := self._writers_of_overwritten(name, content, site):
+                if writers := _running_writer(name, self._overwritten(content), site):
                     problems.append(writers)
                     continue
                 comparison = self._compare(files, content, record)
@@ -212,21 +236,14 @@ class Copies:
             raise Refused(problems)
         return found
 
-    def _writers_of_overwritten(self, volume: str, content: Content, site: ProjectObjects) -> str:
-        """Return a problem if a directory is to be overwritten while a service may write to it, or else ""."""
-        for path, choice in self._choices_in(content).items():
-            if choice != "overwrite" or Path(content.path, path).is_file():
-                continue
-            for name, instance in sorted(site.instances.items()):
-                mounted = plan.mounted_paths(volume, instance["devices"])
-                overlaps = any(edits.is_within(path, other) or edits.is_within(other, path) for other in mounted)
-                is_restarting = (instance.get("failure") or {}).get("is_restarting")
-                if overlaps and (instance["status"] != "Stopped" or is_restarting):
-                    return (
-                        f"--overwrite-copy: {name} is running, and could write its old data back into "
-                        f'{self._label(content, path)}. Run "lxd-node compose stop" first'
-                    )
-        return ""
+    def _overwritten(self, content: Content | None) -> dict[str, str]:
+        """Return the directories of a copy that are to be overwritten, in the form of `Volume.overwritten`."""
+        assert content is not None
+        return {
+            path: self._label(content, path)
+            for path, choice in self._choices_in(content).items()
+            if choice == "overwrite" and not Path(content.path, path).is_file()
+        }
 
     def _choices_in(self, content: Content) -> dict[str, Choice]:
         """Return the user's choices for a copy, by relative path. Only its mounted parts are overwritten."""

@@ -176,6 +176,7 @@ class Executor:
 
     def _apply_edits(self, stack: Stack, site: ProjectObjects, volume: Volume) -> None:
         """Write local edits to a copy. Its services run on, and are restarted by a later step or a later `up`."""
+        copies.check_still_stopped(self._project, volume)
         for name, instance in plan.owned_instances(stack.owner, site).items():
             if plan.sees_edits(volume, instance["devices"]):
                 while_busy(partial(self._project.set_keys, name, {PENDING: "true"}))

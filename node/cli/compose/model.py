@@ -226,6 +226,7 @@ class Volume:
     """A custom volume, which is created empty or with `content`.
 
     An existing writable copy has a `comparison` if the local files have changed since they were last copied.
+    `overwritten` has the directories that --overwrite-copy replaces: their names for messages, by path in the copy.
     """
 
     name: str
@@ -233,6 +234,7 @@ class Volume:
     config: dict[str, str]
     content: Content | None = None
     comparison: Comparison | None = None
+    overwritten: dict[str, str] = field(default_factory=dict)
 
 
 class Dependency(NamedTuple):

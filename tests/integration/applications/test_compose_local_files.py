@@ -186,6 +186,34 @@ def on_terminal(api: Daemon, path: Path, answer: str, *argv: str) -> subprocess.
         return subprocess.run(command, stdin=terminal, capture_output=True, text=True, env=environment)
 
 
+def test_directory_is_not_overwritten_if_its_service_starts_after_the_plan(
+    cluster: Cluster, service: dict[str, Any], tmp_path: Path
+) -> None:
+    api = cluster[1]
+    document = {"services": {"web": service | {"volumes": ["./data:/data"]}}}
+    path = write_stack(tmp_path / "late", document, {"data/table": "local"})
+    compose(api, path, "up")
+    run_in(api, "late-web", "echo theirs | tee /data/table >/data/log")
+    compose(api, path, "stop")
+    ours, theirs = pty.openpty()
+    command = [str(LXD_NODE), "compose", f"--file={path}", "up", "--overwrite-copy=data"]
+    environment = os.environ | {"LXD_DIR": str(api.directory)}
+    errors = tmp_path / "errors"
+    with (
+        open(theirs, "rb") as terminal,
+        errors.open("wb") as stderr,
+        subprocess.Popen(command, stdin=terminal, stderr=stderr, env=environment) as process,
+        open(ours, "wb", buffering=0) as keyboard,
+    ):
+        within(60, "up asks for confirmation", lambda: "Apply this plan" in errors.read_text())
+        api.lxc("start", "late-web")
+        keyboard.write(b"y\n")
+        within(60, "up has ended", lambda: process.poll() is not None)
+    assert run_in(api, "late-web", "cat /data/*").split() == ["theirs", "theirs"]
+    assert process.returncode == 1 and "late-web is running" in errors.read_text()
+    compose(api, path, "down", "--volumes")
+
+
 def test_paths_outside_of_the_directory_need_consent_once(
     cluster: Cluster, service: dict[str, Any], tmp_path: Path
 ) -> None:
