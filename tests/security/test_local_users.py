@@ -61,7 +61,7 @@ def test_failed_ephemeral_delete_does_not_crash_daemon(server: Daemon, fingerpri
         server.get("/1.0")
     finally:
         subprocess.run(["umount", busy], check=True)
-    server.lxc("delete", "brief")
+    within(60, "the daemon has repeated the deletion", lambda: "brief" not in str(server.get("/1.0/containers")))
 
 
 def test_database_backup_does_not_reuse_existing_file(server: Daemon, tmp_path: Path) -> None:
