@@ -255,7 +255,8 @@ class Tenant:
             base = self._base(route)
             if "config" in base:
                 storable["config"] = base["config"] | storable["config"]
-            yield Input("storable", _encode(base | storable | {"description": ""}), is_valid=True)
+            is_valid = not route.path.endswith("/update")  # Only an application container can be updated.
+            yield Input("storable", _encode(base | storable | {"description": ""}), is_valid=is_valid)
 
     def _base(self, route: Route) -> dict[str, Any]:
         """Return the fields without which a handler would stop early. A type that is not listed here gets none."""
