@@ -124,20 +124,24 @@ def give_back(tx: Tx, addresses: Mapping[str, Mapping[str, list[str]]], others: 
 
     Args:
         addresses: The addresses by instance ID and device.
-        others: The IDs of further stopped instances, which give up any of these addresses.
+        others: The IDs of further stopped instances, which give up any of these addresses that are not static.
     """
     wanted = {address for nics in addresses.values() for own in nics.values() for address in own}
     changed = []
+    with_static = set()
     for id in [*addresses, *others]:
         for device, port in ports_of(tx, id).items():
             own = addresses.get(id, {}).get(device)
             if own != port.addresses and (own or wanted.intersection(port.addresses)):
                 port_addresses.store(tx, port, None)
                 changed.append(id)
+                if port.static:
+                    with_static.add(id)
                 index = tx.get(PORT_INDEX, id) or PortIndex()
                 released = [*port_addresses.as_released(port, own or []), *index.released]
                 tx.put(PORT_INDEX, id, msgspec.structs.replace(index, released=released))
-    for id in dict.fromkeys(changed):
+    # Static addresses come first, because their NICs can have no others.
+    for id in sorted(dict.fromkeys(changed), key=lambda id: id not in with_static):
         require_all(tx, id)
 
 

@@ -245,3 +245,14 @@ def test_backup_gets_another_address_if_its_own_is_unusable(db: Database, saved:
     db.create("a", devices=nic())
     db.create("b", devices=nic(), overlay_addresses={"eth0": [saved], "gone": ["10.0.0.9"]})
     assert db.port("b").ipv4 == "10.0.0.3"
+
+
+@pytest.mark.parametrize(("keys", "holder"), [({}, "restored"), ({"ipv4.address": "10.0.0.2"}, "newer")])
+def test_restored_instance_gets_its_address_back_unless_that_is_static(
+    db: Database, keys: dict[str, str], holder: str
+) -> None:
+    db.create("newer", devices=nic(keys))
+    db.create("restored", devices=nic())
+    db.transact(lambda tx: ports.give_back(tx, {"restored": {"eth0": ["10.0.0.2"]}}, ["newer"]))
+    assert db.port(holder).ipv4 == "10.0.0.2"
+    assert db.port("newer").ipv4 != db.port("restored").ipv4
