@@ -123,7 +123,10 @@ def check(
         if not port.target_backend:
             raise ValueError(f'Missing target backend for listen port "{port.listen_port}"')
         if unknown := set(port.target_backend) - names:
-            raise ValueError(f'Invalid target backend name "{min(unknown)}": the load balancer has no such backend')
+            raise ValueError(
+                f'Invalid target backend name "{min(unknown)}": listen port "{port.listen_port}" uses it, but the load '
+                "balancer would have no such backend. Add the backend, or remove the port"
+            )
     choices = choices_of(ports, backends)
     targets = list(chain(*choices))
     check_size(targets)
