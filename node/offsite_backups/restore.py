@@ -478,12 +478,22 @@ class Restores:
                 await self._start_in_order(intent.stack.resumed, self._instances.runner.start)  # It records failures.
                 return
             if intent.phase == "committing":
-                await self._complete(intent)
+                try:
+                    await self._complete(intent)
+                except Abandoned as error:
+                    await self._report_outage(intent, error_message(error))
+                    raise
                 await progress.save(msgspec.structs.replace(intent, phase="starting"))
             problems = await self._networks.add_addresses(intent.networks, intent.requestor)
             problems += await self._start_in_order(intent.stack.started, self._instances.lifecycle.start)
             if problems:
                 raise Abandoned(". ".join(["All data has been restored", *problems]))
+
+    async def _report_outage(self, intent: _Intent, reason: str) -> None:
+        """Record a failure for the instances that an unfinished restore keeps from running, for the status to show."""
+        for id in sorted({*intent.stack.resumed, *intent.stack.started}):
+            if self._is_here(id) and not self._instances.runner.live(id):
+                await self._instances.reports.report_failure(id, self._instances.lifecycle.restarts.failure(id, reason))
 
     async def _start_in_order(self, ids: Collection[str], start: Callable[[str], Awaitable[object]]) -> list[str]:
         """Call `start` for those of some instances that are here and stopped. Return a sentence for each failure."""

@@ -296,6 +296,34 @@ def test_killed_restore_leaves_the_stack_as_it_was(
     compose(api, path, "down", "--volumes")
 
 
+@pytest.mark.release
+def test_stack_is_reported_as_down_until_its_unfinished_restore_is_repeated(cluster: Cluster) -> None:
+    """The restore fails after it has replaced the data, because a profile of the backup is deleted meanwhile."""
+    api = cluster[1]
+    api.lxc("profile", "create", "needed")
+    api.lxc("launch", "bb", "half-db", "--profile=default", "--profile=needed", "--config=stack.name=half")
+    offsite.push_random(api, "half-db/ballast", 8)
+    backup(api, "run", "half")
+    api.lxc("profile", "remove", "half-db", "needed")
+    api.patch(f"{TARGETS}/vault", {"config": {"limits.download": "4Mbit"}})
+    api.request(
+        "POST", f"{offsite.BACKUPS}/{backups_of(api, 'half')[0]['id']}/restore", {"stack": True, "replace": True}
+    )
+    within(60, "the stack has stopped", lambda: not running(api, "half"))
+    api.lxc("profile", "delete", "needed")
+
+    def outages() -> list[str]:
+        findings = api.get("/1.0/health-checks")["findings"]
+        return [found["message"] for found in findings if found["impact"] == "down" and "half-db" in found["message"]]
+
+    assert "The restore has not finished" in within(120, "the stack is reported as down", outages)[0]
+    api.patch(f"{TARGETS}/vault", {"config": {"limits.download": ""}})
+    api.lxc("profile", "create", "needed")
+    backup(api, "restore", "half", "--replace")
+    assert running(api, "half") == {"db"} and not outages()
+    api.lxc("delete", "--force", "half-db")
+
+
 @pytest.mark.parametrize("command", ["recover", pytest.param("restore", marks=pytest.mark.release)])
 def test_protected_stack_returns_on_a_single_new_server(
     cluster: Cluster, neighbor: Neighbor, document: dict[str, Any], directory: Path, tmp_path: Path, command: str
