@@ -1,14 +1,20 @@
 """Run a cluster on the state directories that a release has saved in tests/saved_states, and compare its responses."""
 
 import fcntl
+import json
 import os
 import shutil
+import tarfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from lxdnode.drivers.fence.control import Fence
+from lxdnode.node.exports.format import read_index
+from lxdnode.node.storage import volume_backup_format
 from scripts.lib.busybox import find_busybox
 from tests.harness.daemons import Cluster, Daemon
 from tests.harness.servers import PREFIX
@@ -20,6 +26,12 @@ ROOT = Path("/var/lib/lxd-node-saved-state")
 """Where every saved cluster runs. A state directory cannot be moved, because its records and links have its path."""
 RESPONSES = "responses.json"
 """The file in an archive that has the `metadata` of the API's responses, by URL."""
+INVITATION = "invitation"
+"""The file in an archive that has the token of an unused invitation."""
+RUNNING = "running"
+"""The directory in an archive with copies of the files that a state directory has only while its instances run."""
+EXPORT_INDEXES = "export-indexes.json"
+"""The file in an archive that has the result of `read_export_indexes`, as the release returned it."""
 
 
 @contextmanager
@@ -51,6 +63,18 @@ def start_with_busybox(api: Daemon, name: str) -> None:
     url = f"/1.0/instances/{name}"
     api.call("POST", f"{url}/files?path=/bin/busybox", find_busybox().read_bytes(), {"X-LXD-mode": "0755"})
     api.put(f"{url}/state", {"action": "start"})
+
+
+def read_export_indexes(root: Path) -> dict[str, Any]:
+    """Return the fields that the current code reads from the `index.yaml` of each export in an unpacked archive."""
+    indexes = {}
+    for export in sorted(root.glob("m1/backups/*")):
+        with tarfile.open(export) as tarball:
+            file = tarball.extractfile("backup/index.yaml")
+            assert file is not None
+            decode = volume_backup_format.decode if export.name.startswith("volume-") else read_index
+            indexes[export.name] = json.loads(msgspec.json.encode(decode(file.read())))
+    return indexes
 
 
 def differences(saved: Any, current: Any, path: str) -> Iterator[str]:

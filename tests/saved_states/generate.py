@@ -6,12 +6,14 @@ Nothing that it creates may expire or be due within a century, or the archive wo
 
 import base64
 import json
+import shutil
 import signal
 import socket
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from lxdnode.node.instances.lxc.handle import ContainerPaths
 from lxdnode.node.version import VERSION
 from scripts.lib import busybox
 from tests.harness import accounts, failover, offsite
@@ -25,7 +27,18 @@ from tests.harness.programs import patched_daemon
 from tests.harness.programs.saved_states import prepare_for_saving
 from tests.harness.registry import running_registry
 from tests.harness.restricted import Client
-from tests.harness.saved_states import RESPONSES, ROOT, SAVED_STATES, SUFFIX, start_with_busybox, stopped_cluster
+from tests.harness.saved_states import (
+    EXPORT_INDEXES,
+    INVITATION,
+    RESPONSES,
+    ROOT,
+    RUNNING,
+    SAVED_STATES,
+    SUFFIX,
+    read_export_indexes,
+    start_with_busybox,
+    stopped_cluster,
+)
 from tests.harness.servers import BRIDGE, POOL, PROFILE
 
 CENTURY_DAYS = 36500
@@ -96,9 +109,10 @@ def test_save_state(tmp_path: Path) -> None:
             api.post(f"/1.0/storage-pools?target={member.name}", pool | {"config": {"size": "1GiB"}})
         api.post("/1.0/storage-pools", pool)
         _add_settings(api)
-        _add_networks(api)
+        _add_network(api)
         _add_access(api)
         _add_instances(api)
+        _add_addresses(api)
         _add_application(api, tmp_path)
         _add_protected_instance(api)
         _fail_over(cluster)
@@ -106,6 +120,7 @@ def test_save_state(tmp_path: Path) -> None:
         api.post(offsite.BACKUPS, {"name": "web"})
         within(90, "the configuration has a backup", lambda: offsite.backups_of(api, "configuration"))
         (ROOT / RESPONSES).write_text(json.dumps(_responses(api), indent=1))
+        (ROOT / EXPORT_INDEXES).write_text(json.dumps(read_export_indexes(ROOT), indent=1))
         _stop_as_for_upgrade(cluster)
         _write_archive(SAVED_STATES / f"{VERSION}{SUFFIX}")
 
@@ -130,13 +145,22 @@ def _add_settings(api: Daemon) -> None:
     api.post("/1.0/notification-channels", {"name": "mail", "type": "email", "config": mail})
 
 
-def _add_networks(api: Daemon) -> None:
+def _add_network(api: Daemon) -> None:
     rule = {"action": "allow", "state": "enabled", "protocol": "tcp", "destination_port": "80"}
     api.post("/1.0/network-acls", {"name": "http", "ingress": [rule]})
-    config = {"ipv4.address": "10.96.0.1/24", "ipv6.address": "fd96::1/64", "security.acls": "http"}
-    api.post("/1.0/networks", {"name": "front", "type": "overlay", "config": config})
+    config = {
+        "ipv4.address": "10.96.0.1/24",
+        "ipv6.address": "fd96::1/64",
+        "security.acls": "http",
+        "stack.name": "shop",
+    }
+    api.post("/1.0/networks", {"name": "front", "type": "overlay", "description": "Front", "config": config})
+
+
+def _add_addresses(api: Daemon) -> None:
     port = {"protocol": "tcp", "listen_port": "80"}
-    forward = {"listen_address": ADDRESS, "ports": [port | {"target_address": "10.96.0.10"}]}
+    bound = {"protocol": "tcp", "listen_port": "443", "target_instance": "web"}
+    forward = {"listen_address": ADDRESS, "ports": [port | {"target_address": "10.96.0.10"}, bound]}
     api.post("/1.0/networks/front/forwards", forward)
     balancer = {
         "listen_address": "10.94.0.101",
@@ -158,11 +182,15 @@ def _add_access(api: Daemon) -> None:
     api.post("/1.0/auth/identity-provider-groups", {"name": "employees", "groups": ["staff"]})
     _add_account(api, {"name": "ann", "role": "admin"}, totp_key=accounts.TOTP_KEY, code=accounts.totp_code())
     _add_account(api, {"name": "bob", "role": "viewer", "project": "team"})
+    (ROOT / INVITATION).write_text(_invite(api, {"name": "eve", "role": "viewer"}))
+
+
+def _invite(api: Daemon, invitation: dict[str, str]) -> str:
+    return str(api.post("/1.0/auth/invitations", invitation)["path"].partition("=")[2])
 
 
 def _add_account(api: Daemon, invitation: dict[str, str], **second_factor: str) -> None:
-    token = api.post("/1.0/auth/invitations", invitation)["path"].partition("=")[2]
-    body = {"token": token, "password": accounts.PASSWORD, **second_factor}
+    body = {"token": _invite(api, invitation), "password": accounts.PASSWORD, **second_factor}
     Client().call(api, "POST", "/1.0/auth/invitations/accept", body)
 
 
@@ -171,17 +199,18 @@ def _add_instances(api: Daemon) -> None:
     files = tuple(replace(file, content=b"") if file.path == "bin/busybox" else file for file in parts.root)
     image = api.call("POST", "/1.0/images", busybox.unified(replace(parts, root=files)))
     api.post("/1.0/images/aliases", {"name": "bb", "target": image["metadata"]["fingerprint"]})
-    api.post(f"{VOLUMES}?target=m1", {"name": "data", "description": "Uploads"})
+    # The scheduler records its position even for this schedule, which never becomes due.
+    schedule = {"snapshots.schedule": "@never"}
+    api.post(f"{VOLUMES}?target=m1", {"name": "data", "description": "Uploads", "config": schedule})
     devices = {
         "data": {"type": "disk", "pool": "default", "source": "data", "path": "/mnt"},
         "eth0": {"type": "nic", "network": "front", "ipv4.address": "10.96.0.10", "dns.aliases": "www"},
     }
-    config = {"stack.name": "shop", "user.note": "saved", "snapshots.schedule": "@never"}
+    config = {"stack.name": "shop", "user.note": "saved", "snapshots.schedule.stopped": "true", **schedule}
     _create(api, "web", "m1", description="Web", profiles=["default", "small"], config=config, devices=devices)
     start_with_busybox(api, "web")
     api.lxc("exec", "web", "--", "sh", "-c", "echo -n first >/root/note; echo -n upload >/mnt/note")
-    api.put("/1.0/instances/web/state", {"action": "stop", "force": True})
-    _write(api, "web", "/bin/busybox", "")
+    _save_runtime_files_and_stop(api, "web")
     api.post("/1.0/instances/web/snapshots", {"name": "first", "expires_at": FAR_FUTURE})
     _write(api, "web", "/root/note", "second")
     api.post("/1.0/instances/web/backups", {"name": "export", "expires_at": FAR_FUTURE})
@@ -199,6 +228,20 @@ def _add_application(api: Daemon, directory: Path) -> None:
     with running_registry(directory, api) as registry:
         registry.push("app:1", image.with_config(Cmd=["/bin/busybox", "httpd", "-f", "-h", "/www"]))
         _create(api, "app", "m1", source=registry.source("app:1"), config={"stack.name": "shop"})
+    start_with_busybox(api, "app")
+    _save_runtime_files_and_stop(api, "app")
+
+
+def _save_runtime_files_and_stop(api: Daemon, name: str) -> None:
+    """Copy the files with which a new daemon reattaches to a container. Then stop it, and empty its busybox."""
+    paths = ContainerPaths(api.directory, name)
+    for file in (paths.applied, paths.attached_devices, paths.interfaces, paths.main_process):
+        if file.exists():
+            copy = ROOT / RUNNING / file.relative_to(api.directory)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(file, copy)
+    api.put(f"/1.0/instances/{name}/state", {"action": "stop", "force": True})
+    _write(api, name, "/bin/busybox", "")
 
 
 def _add_protected_instance(api: Daemon) -> None:

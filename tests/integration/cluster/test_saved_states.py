@@ -7,11 +7,12 @@ import pytest
 
 from tests.harness import accounts, failover, offsite
 from tests.harness.application_runs import run_in
-from tests.harness.daemons import Cluster, within
+from tests.harness.daemons import Cluster, Daemon, within
 from tests.harness.namespaces import run
 from tests.harness.offsite import read_file
 from tests.harness.restricted import Client
 from tests.harness.saved_states import (
+    INVITATION,
     RESPONSES,
     ROOT,
     SAVED_STATES,
@@ -24,6 +25,9 @@ from tests.harness.saved_states import (
 
 pytestmark = pytest.mark.slow
 
+VOLUMES = "/1.0/storage-pools/default/volumes/custom"
+FRONT = "/1.0/networks/front"
+
 
 @pytest.fixture(params=VERSIONS)
 def upgraded(request: pytest.FixtureRequest) -> Iterator[Cluster]:
@@ -32,6 +36,13 @@ def upgraded(request: pytest.FixtureRequest) -> Iterator[Cluster]:
         options = ("--xattrs", "--xattrs-include=*", "--numeric-owner")
         run("tar", "--extract", f"--file={archive}", f"--directory={ROOT}", *options)
         yield cluster.start()
+
+
+def delete_stack(api: Daemon) -> None:
+    addresses = [*api.get(f"{FRONT}/forwards"), *api.get(f"{FRONT}/load-balancers")]
+    instances = ["/1.0/instances/web", "/1.0/instances/app"]
+    for url in (*addresses, *instances, f"{VOLUMES}/data", FRONT, "/1.0/network-acls/http"):
+        api.delete(url)
 
 
 def test_cluster_of_a_release_keeps_its_data_and_works(upgraded: Cluster) -> None:
@@ -47,6 +58,8 @@ def test_cluster_of_a_release_keeps_its_data_and_works(upgraded: Cluster) -> Non
 
     login = {"name": "bob", "password": accounts.PASSWORD}
     assert Client().call(upgraded[2], "POST", "/1.0/logins/password", login)["secret"]
+    invitation = {"token": (ROOT / INVITATION).read_text()}
+    assert Client().call(upgraded[2], "POST", "/1.0/auth/invitations/show", invitation)["name"] == "eve"
 
     start_with_busybox(api, "web")
     assert run_in(api, "web", "cat /root/note /mnt/note") == "secondupload"
@@ -74,6 +87,25 @@ def test_cluster_of_a_release_keeps_its_data_and_works(upgraded: Cluster) -> Non
     api.post("/1.0/instances/db/files?path=/root/new", b"written")
     api.post("/1.0/instances/db?target=m2", {"migration": True})
     assert (read_file(api, "db/root/note"), read_file(api, "db/root/new")) == (b"replicated", b"written")
+
+    instance_export = api.request("GET", "/1.0/instances/web/backups/export/export")[2]
+    volume_export = api.request("GET", f"{VOLUMES}/data/backups/export/export")[2]
+    api.put("/1.0/instances/app/state", {"action": "stop", "force": True})
+    delete_stack(api)
+    api.post(f"{offsite.BACKUPS}/{backup['id']}/restore", {"stack": True})
+    assert (read_file(api, "web/root/note"), read_file(api, "app/www/index.html")) == (b"second", b"application")
+    for url in (FRONT, f"{FRONT}/forwards?recursion=1", f"{FRONT}/load-balancers?recursion=1"):
+        assert list(differences(responses[url], api.get(url), url)) == []
+
+    api.delete("/1.0/instances/web")
+    api.delete(f"{VOLUMES}/data")
+    headers = {"Content-Type": "application/octet-stream"}
+    api.call("POST", f"{VOLUMES}?target=m1", volume_export, headers)
+    api.call("POST", "/1.0/instances?target=m1", instance_export, headers)
+    assert (read_file(api, "web/root/note"), read_file(api, "web/mnt/note")) == (b"second", b"upload")
+    assert api.get(f"{VOLUMES}/data/snapshots/first")["name"] == "first"
+    api.put("/1.0/instances/web", {"restore": "first"})
+    assert read_file(api, "web/root/note") == b"first"
 
     api.post("/1.0/profiles", {"name": "new"})
     assert upgraded[3].get("/1.0/profiles/new")["name"] == "new"

@@ -1,5 +1,6 @@
-"""The archives in tests/saved_states: which tables they cover, and whether their records still decode."""
+"""The archives in tests/saved_states: which tables they cover, and whether their records and files still decode."""
 
+import base64
 import importlib
 import json
 import pkgutil
@@ -10,12 +11,27 @@ from typing import Any
 import msgspec
 import pytest
 
+from lxdnode.drivers.oci.network import Interfaces
 from lxdnode.node import records
+from lxdnode.node.instances.driver.attached_devices import load_attached_devices
+from lxdnode.node.instances.driver.handle import AppliedConfig
+from lxdnode.node.instances.driver.instance import MainProcess
+from lxdnode.node.instances.lxc.handle import ContainerPaths
+from lxdnode.node.offsite_backups import manifest
 from lxdnode.node.store import tables
 from lxdnode.node.version import VERSION
 from lxdnode.raft import recovery
 from lxdnode.raft.fsm.state import State
-from tests.harness.saved_states import SAVED_STATES, SUFFIX, VERSIONS, differences
+from tests.harness.offsite import restic
+from tests.harness.saved_states import (
+    EXPORT_INDEXES,
+    RUNNING,
+    SAVED_STATES,
+    SUFFIX,
+    VERSIONS,
+    differences,
+    read_export_indexes,
+)
 
 NOT_SAVED = {
     "only while work is unfinished": {
@@ -28,7 +44,7 @@ NOT_SAVED = {
         "network_port_backlog",
         "takeovers",
     },
-    "needs a schedule, which would become due": {"backup-waits", "volume-cursors"},
+    "needs a schedule, which would become due": {"backup-waits"},
     "needs an instance that runs, has crashed or was updated": {
         "instance_failures",
         "instance_health",
@@ -49,17 +65,30 @@ def all_tables() -> dict[str, tables.Table[Any]]:
     return {value.name: value for value in values if isinstance(value, tables.Table)}
 
 
-def read_database(version: str, directory: Path) -> State:
+def unpack(version: str, directory: Path) -> Path:
+    """Write the files of an archive that these tests read into `directory`, without their owners and modes."""
+    wanted = ("./m1/raft/", "./m1/backups/", "./vault/", f"./{RUNNING}/", f"./{EXPORT_INDEXES}")
     with tarfile.open(SAVED_STATES / f"{version}{SUFFIX}") as archive:
         for member in archive:
-            if member.name.startswith("./m1/raft/") and (file := archive.extractfile(member)):
-                (directory / Path(member.name).name).write_bytes(file.read())
-    return recovery.read(directory).state
+            if member.name.startswith(wanted) and (file := archive.extractfile(member)):
+                (directory / member.name).parent.mkdir(parents=True, exist_ok=True)
+                (directory / member.name).write_bytes(file.read())
+    return directory
+
+
+def lost_fields(saved: bytes, decoded: object, name: str) -> list[str]:
+    """Describe each value of a saved JSON document that is missing or different after encoding `decoded` again."""
+    return list(differences(json.loads(saved), json.loads(msgspec.json.encode(decoded, enc_hook=str)), name))
 
 
 @pytest.fixture(scope="module")
-def databases(tmp_path_factory: pytest.TempPathFactory) -> dict[str, State]:
-    return {version: read_database(version, tmp_path_factory.mktemp("raft")) for version in VERSIONS}
+def archives(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    return {version: unpack(version, tmp_path_factory.mktemp("archive")) for version in VERSIONS}
+
+
+@pytest.fixture(scope="module")
+def databases(archives: dict[str, Path]) -> dict[str, State]:
+    return {version: recovery.read(root / "m1/raft").state for version, root in archives.items()}
 
 
 def test_current_version_has_an_archive() -> None:
@@ -85,6 +114,43 @@ def test_every_saved_field_is_still_read(databases: dict[str, State], version: s
                 rewritten = msgspec.msgpack.decode(known[table].encode(record))
                 lost += differences(msgspec.msgpack.decode(stored.value), rewritten, f"{table}/{group}/{name}")
     assert lost == []
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_every_field_of_an_offsite_backup_is_still_read(archives: dict[str, Path], version: str) -> None:
+    vault = archives[version] / "vault"
+    snapshots = json.loads(restic(vault, "--no-lock", "snapshots", "--json", "--tag=part=manifest"))
+    assert snapshots
+    for snapshot in snapshots:
+        text = restic(vault, "--no-lock", "dump", snapshot["id"], f"/{manifest.FILE}")
+        assert lost_fields(text, msgspec.json.decode(text, type=manifest.Manifest), "manifest") == []
+        tags = dict(tag.split("=", 1) for tag in snapshot["tags"] if "=" in tag)
+        entry = base64.urlsafe_b64decode(tags["entry"])
+        assert lost_fields(entry, msgspec.json.decode(entry, type=manifest.ListedBackup), "entry") == []
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_exports_are_read_as_the_release_read_them(archives: dict[str, Path], version: str) -> None:
+    """An export also has fields that only LXD reads, so a comparison with the export itself would report those."""
+    saved = json.loads((archives[version] / EXPORT_INDEXES).read_text())
+    assert len(saved) >= 2, "the exports of an instance and of a volume"
+    assert list(differences(saved, read_export_indexes(archives[version]), "exports")) == []
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_every_field_of_a_running_container_is_still_read(archives: dict[str, Path], version: str) -> None:
+    """Instances keep running during an upgrade, and the new daemon reattaches to them with these files."""
+    web = ContainerPaths(archives[version] / RUNNING, "web")
+    app = ContainerPaths(archives[version] / RUNNING, "app")
+    decoded = {
+        web.applied: msgspec.json.decode(web.applied.read_bytes(), type=AppliedConfig),
+        web.attached_devices: load_attached_devices(web.attached_devices),
+        app.attached_devices: load_attached_devices(app.attached_devices),
+        app.interfaces: msgspec.json.decode(app.interfaces.read_bytes(), type=Interfaces),
+        app.main_process: msgspec.json.decode(app.main_process.read_bytes(), type=MainProcess),
+    }
+    for file, value in decoded.items():
+        assert lost_fields(file.read_bytes(), value, file.name) == []
 
 
 @pytest.mark.parametrize(
