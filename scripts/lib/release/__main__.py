@@ -14,7 +14,7 @@ from scripts.lib.release.parts import PARTS, Part, part_of
 from scripts.lib.release.progress import Progress
 from scripts.lib.release.runner import Runner
 from scripts.lib.release.summary import SUMMARY, read_summary, summarize, write_summary
-from tests.harness.results import current_commit
+from tests.harness.results import ROOT, current_commit
 
 
 @cache
@@ -92,7 +92,7 @@ def main() -> int:
     if options.list:
         _print_progress(chosen)
         return 0
-    if subprocess.check_output(["git", "status", "--porcelain", "--", f":!{SUMMARY}"]):
+    if subprocess.check_output(["git", "status", "--porcelain", "--", f":!{SUMMARY.relative_to(ROOT)}"]):
         sys.exit("Cannot record results for a commit: the working tree has changes. Commit them first")
     for progress in chosen:
         progress.set_tests(_tests_of(progress.part))
