@@ -182,6 +182,8 @@ class Daemon:
                     Path(f"/proc/{pid}/root/{self.directory}").stat()  # Fails for a process inside a container.
                 except OSError:
                     continue
+                if os.path.samestat(os.fstat(mounts.fileno()), Path("/proc/self/ns/mnt").stat()):
+                    continue  # A client that the test is running. Its /sys lacks the host's bridges.
                 assert self.host is not None
                 # Not the network namespace of the helper, which may be an overlay's.
                 net = stack.enter_context(open(f"/run/netns/{self.host.namespace}", "rb"))
