@@ -267,7 +267,7 @@ class Updater:
                 outcome = await self._roll_back(id, intent, request.requestor)
             failure = f'The update of "{self._get(id).name}" has failed: {intent.error}. {outcome}'
         await self.record(id, request.requestor, failure, intent)
-        await self.node.local_state.delete(IMAGE_UPDATES, id, durably=True)
+        await self.node.local_state.delete(IMAGE_UPDATES, id)
         if failure:
             raise UpdateFailed(failure)
 

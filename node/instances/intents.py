@@ -181,7 +181,7 @@ async def drop_taken_over_intents(local_state: LocalState, view: View, member: i
     for kind in (kind for kind in _KINDS if not kind.survives_takeover):
         for name, id in _owners(local_state, kind).items():
             if (instance := view.get(INSTANCES, id)) is not None and instance.member != member:
-                await local_state.delete(kind, name, durably=True)
+                await local_state.delete(kind, name)
 
 
 async def drop_orphaned_intents(local_state: LocalState, view: View) -> None:
@@ -192,7 +192,7 @@ async def drop_orphaned_intents(local_state: LocalState, view: View) -> None:
     for kind in (kind for kind in _KINDS if kind.deletes_volume):
         for name, id in _owners(local_state, kind).items():
             if view.get(INSTANCES, id) is None:
-                await local_state.delete(kind, name, durably=True)
+                await local_state.delete(kind, name)
 
 
 def check_name_unused(local_state: LocalState, id: str, pool: str, name: str) -> None:

@@ -7,7 +7,7 @@ a small file that is replaced atomically and synced.
 import ctypes
 import os
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -125,14 +125,13 @@ class LocalState:
             if (value := self.get(kind, name)) is not None:
                 yield name, value
 
-    async def delete(self, kind: StateKind[Any], name: str, *, durably: bool = False) -> None:
-        """Delete a local state entry if it exists.
+    async def delete(self, kind: StateKind[Any], name: str) -> None:
+        """Durably delete a local state entry, if it exists.
 
-        Without `durably`, the entry may reappear after a power failure and be processed again. Set it if repeating the
-        work would destroy newer data.
+        An intent record that returned after a power failure would repeat its work on newer data.
         """
         if (kind.directory, name) in self._changes or self._directory.joinpath(kind.directory, name).exists():
-            await self._change(kind.directory, name, None, partial(_remove, durably=durably))
+            await self._change(kind.directory, name, None, _remove)
 
     def _read(self, kind: str, name: str) -> bytes | None:
         if change := self._changes.get((kind, name)):
@@ -170,7 +169,7 @@ def _write(path: Path, content: bytes) -> None:
     sync_directory(path.parent)
 
 
-def _remove(path: Path, durably: bool) -> None:
-    path.unlink(missing_ok=True)
-    if durably:
+def _remove(path: Path) -> None:
+    with suppress(FileNotFoundError):
+        path.unlink()
         sync_directory(path.parent)

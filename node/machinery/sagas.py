@@ -63,7 +63,7 @@ class Progress(Generic[N]):
 
     async def end(self) -> None:
         """Declare the work finished: delete its description from disk, so that `Saga.conclude` is not called for it."""
-        await self._local_state.delete(self._kind, self.key, durably=True)
+        await self._local_state.delete(self._kind, self.key)
         self.is_ended = True
 
 

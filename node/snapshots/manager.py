@@ -370,7 +370,7 @@ class Snapshots:
         await self._restore_volume_and_records(intent.container, id, f"member:{self._node.member}", intent.stateful)
 
     async def _clear_intent(self, id: str) -> None:
-        await self._node.local_state.delete(SNAPSHOTS, id, durably=True)
+        await self._node.local_state.delete(SNAPSHOTS, id)
 
     async def _remove(self, instance: str, owner: Instance, id: str) -> None:
         snapshot = snapshot_db.get(self._node.store.view(), instance, id)

@@ -108,7 +108,7 @@ def has_intents(local_state: LocalState, id: str) -> bool:
 async def drop_intents(local_state: LocalState, id: str) -> None:
     """Forget the unfinished work on a volume that another member has taken over."""
     for kind in FILE_INTENTS:
-        await local_state.delete(kind, id, durably=True)
+        await local_state.delete(kind, id)
 
 
 def check_no_pending_shift(local_state: LocalState, id: str, volume: Volume) -> None:
@@ -272,9 +272,9 @@ class VolumeSnapshots:
         try:
             await self._restore(id, restore, requestor)
         except (DriverError, NotFound):
-            await self._node.local_state.delete(_RESTORES, id, durably=True)
+            await self._node.local_state.delete(_RESTORES, id)
             raise
-        await self._node.local_state.delete(_RESTORES, id, durably=True)
+        await self._node.local_state.delete(_RESTORES, id)
 
     async def _restore(self, id: str, restore: RestoreIntent, requestor: str) -> None:
         driver, volume = self._find(id)
@@ -293,7 +293,7 @@ class VolumeSnapshots:
                 f"Volume '{volume.name}' may be partly restored and cannot be used until a restore succeeds. "
                 f"The restore is retried every minute: {error}"
             ) from error
-        await self._node.local_state.delete(SHIFTS, id, durably=True)
+        await self._node.local_state.delete(SHIFTS, id)
         disk = await driver.disk_size(to_driver_volume(volume)) if volume.is_block else 0
         write = partial(_record_restore, id=id, restore=restore, disk=disk)
         await self._transact(requestor, f"restore volume {volume.name}", write)
@@ -365,7 +365,7 @@ class VolumeSnapshots:
         try:
             await self._clean_up(id)
         except NotFound:  # The volume has left this member, so its restore can never be completed.
-            await self._node.local_state.delete(_RESTORES, id, durably=True)
+            await self._node.local_state.delete(_RESTORES, id)
             raise
 
     async def _clean_up(self, id: str) -> None:

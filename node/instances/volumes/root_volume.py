@@ -405,7 +405,7 @@ class RootVolumes:
                 await self._storage.snapshots.recover_rename(
                     owner.pool, (owner.qualified_name, stale_name), (owner.qualified_name, snapshot.name)
                 )
-        await self._node.local_state.delete(intents.SNAPSHOTS, id, durably=True)
+        await self._node.local_state.delete(intents.SNAPSHOTS, id)
 
     async def recover(self) -> list[str]:
         """Recover volume operations that a daemon crash interrupted.
