@@ -223,7 +223,7 @@ class Restores:
             return
         async with AsyncExitStack() as held:
             plan = self.plan(backup, options)
-            await self._check(plan, options)  # A refusal need not wait for the locks.
+            await self._check(backup, plan, options)  # A refusal need not wait for the locks.
             if not options.dry_run:
                 await self._lock(held, plan, backup, options)
             networks = await self._networks.check_addresses(plan.networks, is_permitted=options.may_edit_networks)
@@ -274,9 +274,9 @@ class Restores:
             raise NodeError(
                 "The instance or its volumes have changed while the restore was waiting. Run the restore again"
             )
-        await self._check(plan, options)
+        await self._check(backup, plan, options)
 
-    async def _check(self, plan: Plan, options: RestoreOptions) -> None:
+    async def _check(self, backup: SavedBackup, plan: Plan, options: RestoreOptions) -> None:
         """Raise the errors that the present state and the limits of the project would cause."""
         node = self._node
         host = self._instances.lifecycle.host
@@ -302,6 +302,8 @@ class Restores:
                 for project in owners | ({options.project} if plan.replaced else set()):
                     restrictions.check_action(node.store.view(), project, restrictions.SNAPSHOTS)
 
+        steps = self._stack_steps(backup, plan)
+
         def rehearse(tx: Tx) -> None:
             stack_networks.rehearse(tx, plan.networks, node.member)
             for volume in plan.with_fate("create", "create-empty"):
@@ -314,6 +316,7 @@ class Restores:
                 else:
                     _check_no_original(tx.peek, planned.spec)
                     instance_db.reserve(tx, planned.id, planned.spec, host, "")
+            _rehearse_addresses(tx, steps)
 
         if plan.networks.renumbered:  # The instances still have their present configuration at that step.
             await node.store.dry_run_pure(partial(stack_networks.rehearse, planned=plan.networks, member=node.member))
@@ -344,10 +347,12 @@ class Restores:
             others=roots[1:],
             snapshot=snapshot if keeps_snapshot and any(_overwritten(plan)) else "",
             networks=plan.networks,
-            stack=self._stack_steps(backup, plan) if plan.is_stack else _StackSteps(),
+            stack=self._stack_steps(backup, plan),
         )
 
     def _stack_steps(self, backup: SavedBackup, plan: Plan) -> _StackSteps:
+        if not plan.is_stack:
+            return _StackSteps()
         own = {network.name for network in backup.manifest.networks}
         return _StackSteps(
             stopped=plan.stopped,
@@ -692,6 +697,20 @@ async def _check_room(intent: _Intent, driver: Driver, files: HostVolume, volume
     if intent.snapshot:
         with _keeping_snapshots():
             await driver.check_restore(files, volume, size, (), keeps_old=True)
+
+
+def _rehearse_addresses(tx: Tx, steps: _StackSteps) -> None:
+    """For a dry run, give a restored stack its IP addresses. Raise if an instance could not start with its own."""
+    ports.update_affected(tx)
+    ports.give_back(tx, steps.addresses, [id for id in steps.stopped if id not in steps.addresses])
+    for id in steps.started:
+        try:
+            ports.require_all(tx, id)
+        except AlreadyExists as error:
+            raise AlreadyExists(
+                "A restored service could not start, because another instance has its address. Change that instance "
+                f"first, or use --no-start. {error}"
+            ) from error
 
 
 def _unfinished_error(intent: _Intent, cause: str) -> str:

@@ -549,8 +549,8 @@ class Planner:
     def _with_ports(self, networks: NetworkPlan, instances: Sequence[PlannedInstance], new: list[str]) -> NetworkPlan:
         """Give a stack's services their ports back. `new` has the IDs of the instances that have joined the stack."""
         names = {instance.saved.own.name: instance.spec.name for instance in instances}
-        present = [*new, *(instance.id for instance in instances if instance.is_replaced)]
-        yielding = present if self._options.may_edit_networks else []
+        in_stack = [*new, *(instance.id for instance in instances)]
+        yielding = in_stack if self._options.may_edit_networks else []
         return stack_networks.with_ports_of_stack(self._view, networks, self._manifest, names, yielding, new)
 
     def _with_load_balancers(self, networks: NetworkPlan, instances: Sequence[PlannedInstance]) -> NetworkPlan:

@@ -4,7 +4,7 @@ A backend has only an IP address, and a restored instance may not get its former
 which instance each backend led to, and a restore gives the backend the address that this instance then has.
 """
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from ipaddress import ip_address
 
 from msgspec.structs import replace
@@ -68,6 +68,26 @@ def plan(
     plain = [backend.name for backend in saved.record.backends if backend.name not in saved.instances]
     kept = {*instances, *plain} if is_network_new else instances.keys()
     return SavedLoadBalancer(saved.network, _with_only(saved.record, kept), instances)
+
+
+def unsaved(view: View, planned: Sequence[SavedLoadBalancer], yielding: Collection[str]) -> Iterator[SavedLoadBalancer]:
+    """Yield the present backends that the backup lacks, so that each follows its instance to another address.
+
+    Args:
+        planned: What the restore brings back from the backup.
+        yielding: The IDs of the stack's instances.
+    """
+    restored = {(saved.record.listen_address, backend) for saved in planned for backend in saved.instances}
+    for id in sorted({port.network for instance in yielding for port in ports_of(view, instance).values()}):
+        overlay = view.get(NETWORKS, id)
+        for address, record in view.all(LOAD_BALANCERS, id):
+            instances = {
+                backend: port.name
+                for backend, port in _ports_of_backends(view, id, record).items()
+                if port.instance in yielding and (address, backend) not in restored
+            }
+            if overlay and instances:
+                yield SavedLoadBalancer(overlay.name, _with_only(record, instances), instances)
 
 
 def misdirected(view: View, project: str, planned: SavedLoadBalancer, yielding: Collection[str]) -> list[str]:

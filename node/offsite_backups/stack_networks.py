@@ -200,7 +200,7 @@ def with_ports_of_stack(
 
     Args:
         names: The names of all restored instances, by their saved names.
-        yielding: The IDs of the stack's present instances, or none if the client may not change forwards.
+        yielding: The IDs of the stack's instances, or none if the client may not change forwards.
         stopped: The IDs of the instances that the restore leaves stopped, because they are not in the backup.
     """
     restored = {saved.record.listen_address: saved for saved in planned.forwards}
@@ -267,7 +267,8 @@ def with_load_balancers(
             warnings = [f"The address is no longer the load balancer that led to {name}" for name in names]
         if warnings:
             misdirected[address] = [*misdirected.get(address, []), *warnings]
-    return msgspec.structs.replace(planned, load_balancers=restored, misdirected=misdirected)
+    following = stack_load_balancers.unsaved(view, restored, planned.yielding)
+    return msgspec.structs.replace(planned, load_balancers=[*restored, *following], misdirected=misdirected)
 
 
 def _exists(view: View, planned: NetworkPlan, saved: _SavedAddress) -> bool:

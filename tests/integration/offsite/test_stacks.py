@@ -180,6 +180,49 @@ def test_restored_stack_is_reachable_through_its_load_balancer(
     compose(api, path, "down", scope, "--volumes")
 
 
+@pytest.mark.release
+def test_restore_in_place_respects_what_now_uses_the_addresses_of_the_stack(
+    cluster: Cluster, neighbor: Neighbor
+) -> None:
+    api = cluster[1]
+    network = "/1.0/networks/swap"
+    balancer = f"{network}/load-balancers/{address_of(neighbor, 211)}"
+    api.lxc("network", "create", "swap", "--type=overlay", "stack.name=swap", "ipv4.address=10.7.0.1/24")
+
+    def launch(name: str, *options: str) -> None:
+        keys = ("--config=stack.name=swap", "--config=boot.host_shutdown_timeout=1")
+        api.lxc("init", "bb", name, "--network=swap", *keys)
+        if options:
+            api.lxc("config", "device", "set", name, "eth0", *options)
+        api.lxc("start", name)
+
+    def ipv4_of(name: str) -> str:
+        leases = api.get(f"{network}/leases")
+        return str(next(lease["address"] for lease in leases if lease["hostname"] == name and "." in lease["address"]))
+
+    launch("swap-db", "ipv4.address=10.7.0.10")
+    launch("swap-web")
+    saved = ipv4_of("swap-web")
+    backup(api, "run", "swap")
+    api.lxc("delete", "--force", "swap-db")
+    launch("swap-new", "ipv4.address=10.7.0.10")
+    assert "another instance has its address" in refused(api, "restore", "swap", "--replace")
+    assert running(api, "swap") == {"new", "web"}
+
+    # The backend is newer than the backup, and has the address that the restore gives back to the database.
+    api.lxc("config", "device", "set", "swap-new", "eth0", "ipv4.address=10.7.0.11")
+    api.lxc("config", "device", "set", "swap-web", "eth0", "ipv4.address=10.7.0.10")
+    backends = [{"name": "web", "target_address": "10.7.0.10"}]
+    api.post(f"{network}/load-balancers", {"listen_address": address_of(neighbor, 211), "backends": backends})
+    backup(api, "restore", "swap", "--replace")
+    assert running(api, "swap") == {"db", "web"}
+    assert (ipv4_of("swap-db"), ipv4_of("swap-web")) == ("10.7.0.10", saved)
+    assert api.get(balancer)["backends"][0]["target_address"] == saved
+    api.delete(balancer)
+    api.lxc("delete", "--force", "swap-db", "swap-web", "swap-new")
+    api.lxc("network", "delete", "swap")
+
+
 def test_instances_that_form_a_stack_are_due_together(cluster: Cluster) -> None:
     api = cluster[1]
     schedules = {"early": "0 0 1 1 *", "late": "0 0 1 7 *"}

@@ -130,3 +130,14 @@ def test_backend_returns_unless_it_leads_outside_the_stack(
     site.put(with_address("a", address))
     assert site.restore_from(manifest, {}, yielding=STACK) == warnings
     assert site.balancer == with_address("a", expected)
+
+
+def test_backend_that_is_newer_than_the_backup_follows_its_instance(site: Site) -> None:
+    planned = NetworkPlan(project="default", yielding=[*STACK])
+    planned = stack_networks.with_load_balancers(site.view, planned, Manifest(), {}, STACK)
+    site.update("web1", devices=nic({"ipv4.address": "10.0.0.50"}))
+    site.update("web2", devices=nic({"ipv4.address": "10.0.0.2"}))
+    for saved in planned.addresses * 2:
+        site.transact(partial(stack_networks.add_address, planned=planned, saved=saved))
+    assert site.balancer is not None
+    assert [backend.target_address for backend in site.balancer.backends] == ["10.0.0.50", "10.0.0.2", "10.0.0.4"]
