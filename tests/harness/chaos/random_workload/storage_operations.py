@@ -147,13 +147,18 @@ def snapshot_restore(item: Item, name: str) -> Operation:
         now.disks = dict(saved.disks)
         return now
 
+    def reattached(model: Model) -> None:  # A disk follows its volume, if that was renamed or moved since the snapshot.
+        present = model.find(item).disks
+        now = restored(model)
+        now.disks |= need({device: present[device] for device in model.missing_disks(now) if device in present})
+
     def not_started(model: Model) -> None:  # The snapshot may attach a volume that is gone.
         now = restored(model)
         need(now.disks and now.is_running)
         now.is_running = False
 
     run = request("PUT", url(item), {"restore": name})
-    return Operation(f"restore {item.label} {name}", run, [restored], [not_started], members=[item.member])
+    return Operation(f"restore {item.label} {name}", run, [restored, reattached], [not_started], members=[item.member])
 
 
 def restore_snapshot(g: Generator) -> Operation:
