@@ -101,7 +101,16 @@ class Failover:
         self.diverged = DivergedData(node, storage, instances.runner, self.replication)
         self.differences = Differences(node, storage, self.replication, self.standby.intake)
         self._takeovers = Takeovers(
-            node, storage, instances, self.standby, self.diverged, self.differences, reports, lease, maas
+            node,
+            storage,
+            instances,
+            self.standby,
+            self.diverged,
+            self.differences,
+            reports,
+            lease,
+            maas,
+            self.move_recovery,
         )
         self._limiter = trio.CapacityLimiter(_MAX_TAKEOVERS)
         self._jobs: WorkQueue | None = None

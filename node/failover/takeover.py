@@ -27,6 +27,7 @@ from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.instances.running.status_writer import StatusWriter
 from lxdnode.node.machinery.locks import Action
 from lxdnode.node.members.db import name_of
+from lxdnode.node.moves.recovery import MoveRecovery
 from lxdnode.node.records.failover import (
     TAKEOVERS,
     Divergence,
@@ -64,11 +65,13 @@ class Takeovers:
         reports: StatusWriter,
         lease: LeaseHolder,
         maas: Registration,
+        moves: MoveRecovery,
     ) -> None:
         self._node = node
         self._reports = reports
         self._lease = lease
         self._maas = maas
+        self._moves = moves
         self._storage = storage
         self._instances = instances
         self._standby = standby
@@ -150,6 +153,9 @@ class Takeovers:
             await self._check_promotable(id)
             if not pending.accepts_loss:
                 self._check_interfaces(id)
+                # The last replication waits for the cleanup after an aborted move, which needs the locks held here.
+                view = self._node.store.view()
+                await self._moves.finish_moves(replica_db.volume_ids(view, groups.of(view, expand(view, id))))
             await self._commit(id, await handover.obtain_release(self._node, id, pending))
         except (NodeError, DriverError, OSError) as error:
             if pending.accepts_loss and isinstance(error, Unavailable):

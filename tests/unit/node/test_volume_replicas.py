@@ -332,7 +332,7 @@ async def test_handover_is_aborted_before_the_stop_if_its_target_lacks_an_interf
     cluster.change("b", devices={"eth0": {"type": "nic", "nictype": "macvlan", "parent": "missing0"}})
     cluster.commit(lambda tx: tx.put(HANDOVERS, "b", Handover("token", 1, 2, "a test")))
     node = cluster.node(2)
-    await Takeovers(node, *(AsyncMock() for _argument in range(8))).commit("b")
+    await Takeovers(node, *(AsyncMock() for _argument in range(9))).commit("b")
     [(_id, aborted)] = cluster.view.all(HANDOVERS)
     assert aborted.error.startswith("m2 lacks the interface missing0")
     node.peers.request.assert_not_called()
