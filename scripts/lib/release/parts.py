@@ -55,10 +55,11 @@ PARTS = {
     "zfs": Part("ZFS pools", "lab", "zfs", _LAB),
     # User-mode Linux is several times faster, but has no managed bridges. Tests that need one are in `lab-pools`.
     "lvm": Part("LVM pools", "lab", "^(?!.*(projects/|pool_recovery)).*lvm", _UML),
+    "lvm-space": Part("shrunk volumes and full thin pools", "lab", "test_storage_(block_replacement|full)", _UML),
     "ceph": Part("Ceph pools", "lab", "ceph", _UML),
     "quotas": Part("copies on `dir` pools with project quotas", "lab", r"round_trip.*\[prjquota", _UML),
     "lab-pools": Part(
-        "disk limits, full pools and recovery on LVM and project quotas",
+        "disk limits and recovery on LVM and project quotas",
         "lab",
         "lvm|/storage/|test_storage|test_disk_enforcement",
         _LAB,
