@@ -31,8 +31,13 @@ class PgbenchDatabase:
         """Start the container and assert that all systemd units start."""
         self._member.lxc("start", self.name)
         arguments = ("exec", "-T", self.name, "--", "systemctl", "is-system-running", "--wait")
-        # systemctl prints nothing until D-Bus is available.
-        state = within(60, f"{self.name} has booted", lambda: self._member.lxc(*arguments, check=False).stdout)
+
+        def state_after_boot() -> bytes:
+            """Return nothing while systemd has not yet created its directory in /run, or does not answer."""
+            state = self._member.lxc(*arguments, check=False).stdout
+            return b"" if state in (b"offline\n", b"unknown\n") else state
+
+        state = within(60, f"{self.name} has booted", state_after_boot)
         assert state == b"running\n", (state, self.run("systemctl", "--failed"))
 
     def initialize(self) -> None:
