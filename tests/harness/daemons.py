@@ -9,13 +9,14 @@ import sys
 import time
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any, ClassVar
 
 from lxdnode.drivers.linux import cgroup
+from lxdnode.drivers.lxc.config_file import PAYLOAD_PREFIX
 from lxdnode.drivers.qemu import machine
 from lxdnode.node.machinery.lock_order import OUT_OF_ORDER
 from tests.harness.fork_server import ForkedProcess, ForkServers
@@ -352,13 +353,14 @@ class Daemon:
 
     def clean_up(self) -> None:
         """Kill the containers and helpers that outlived the daemon, and unmount its mounts."""
+        layout = cgroup.detect()
         for pid in processes_of(self.directory):
-            try:
+            with suppress(FileNotFoundError, ProcessLookupError):
+                container = cgroup.ContainerCgroups(layout, pid, PAYLOAD_PREFIX)  # Empty unless this is a monitor.
                 os.kill(pid, signal.SIGKILL)
-            except ProcessLookupError:
-                continue
+                container.kill()  # On cgroup v1, a frozen container does not die with its monitor.
         for runtime in self.directory.glob("devices/*/qemu"):
-            machine.clean(runtime, cgroup.detect())
+            machine.clean(runtime, layout)
         mounts = [line.split()[1] for line in Path("/proc/self/mounts").read_text().splitlines()]
         for mount in sorted((m for m in mounts if m.startswith(f"{self.directory}/")), reverse=True):
             run("umount", "-l", mount, check=False)

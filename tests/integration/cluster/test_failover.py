@@ -249,19 +249,21 @@ def test_container_fails_over_with_its_volume_and_snapshots(cluster: Cluster, we
     web.post(f"{URL}/backups", {"name": "nightly", "instance_only": True})
     large = os.urandom(8 << 20)
     web.call("POST", f"{URL}/files?path=/root/large", large)
-    replicate(web)
-    for path in ("/root/note", "/data/note"):
-        write(web, path, "replicated")
-    before = cluster.switch.bytes_transferred(2)
-    replicate(web)
-    assert cluster.switch.bytes_transferred(2) - before < len(large) / 4
-    for path in ("/root/note", "/data/note"):
-        write(web, path, "diverged")
-    assert web.get(f"{URL}/state")["failover"]["standby"] == "m2"
-    assert f'replica_age_seconds{{name="{NAME}",project="default",standby="m2"}}' in metrics(cluster[1])
-    shorten_lease(web, cluster[1])
 
+    # Losing the spare starts a replication, which must not get the diverged writes.
     with failover.CopyObserver(NAME) as observer, without_spare(web):
+        replicate(web)
+        for path in ("/root/note", "/data/note"):
+            write(web, path, "replicated")
+        before = cluster.switch.bytes_transferred(2)
+        replicate(web)
+        assert cluster.switch.bytes_transferred(2) - before < len(large) / 4
+        for path in ("/root/note", "/data/note"):
+            write(web, path, "diverged")
+        assert web.get(f"{URL}/state")["failover"]["standby"] == "m2"
+        assert f'replica_age_seconds{{name="{NAME}",project="default",standby="m2"}}' in metrics(cluster[1])
+        shorten_lease(web, cluster[1])
+
         failover.power_off(cluster[1])
         assert failover.wait_running(web, NAME, not_on=cluster[1]) == "m2"
         failover.set_threshold(web, PATIENT)
