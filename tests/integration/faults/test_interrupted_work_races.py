@@ -1,5 +1,6 @@
 """Interrupted work that collides with a later request or with a stale database."""
 
+import os
 import signal
 import time
 from collections.abc import Callable, Iterator
@@ -159,11 +160,12 @@ def test_stale_delete_spares_recreated_pool(three: Cluster) -> None:
     def create() -> None:
         for target in [*(f"?target={one.name}" for one in three.members), ""]:
             member.post(f"{pools}{target}", {"name": "p", "driver": "dir"})
-        (member.mounted / "storage-pools/p/mark").touch()
+        assert "user.mark" not in os.listxattr(member.mounted / "storage-pools/p")
+        os.setxattr(member.mounted / "storage-pools/p", "user.mark", b"set")  # A file would survive any deletion.
 
     create()
     start_alone_in_a_deletion(three, member, f"{pools}/p", create)
-    assert (member.mounted / "storage-pools/p/mark").exists()
+    assert os.getxattr(member.mounted / "storage-pools/p", "user.mark") == b"set"
 
 
 def reupload(member: Daemon, image: bytes) -> str:
