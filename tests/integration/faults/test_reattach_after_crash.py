@@ -18,6 +18,7 @@ from lxdnode.drivers.linux.cgroup import Setting
 from lxdnode.node.images.images import ImageIntent
 from lxdnode.node.machinery.local_state import LocalState, StateKind
 from lxdnode.node.records.instances import INSTANCES
+from lxdnode.node.records.storage import POOLS, VOLUMES
 from lxdnode.node.storage.volume_snapshots import ShiftIntent
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery
@@ -305,10 +306,18 @@ def test_interrupted_id_shift_is_completed(server: Daemon, body: dict[str, Any],
 @pytest.mark.parametrize("kind", ["checkpoints", "volume-restores"])
 def test_corrupt_intent_record_does_not_prevent_startup(server: Daemon, kind: str) -> None:
     """An unexpected error during recovery would otherwise crash the daemon at every start."""
+    server.lxc("storage", "volume", "create", "default", "damaged")  # The record of a missing volume is never read.
     server.kill()
-    (directory := server.directory / "notes" / kind).mkdir(exist_ok=True, parents=True)
-    (directory / "damaged").write_bytes(b"\xc1")
+    view = View(recovery.read(server.directory / "raft").state)
+    volumes = (volume for pool, _record in view.all(POOLS) for volume in view.all(VOLUMES, pool))
+    [id] = [id for id, volume in volumes if volume.name == "damaged"]
+    record = server.directory / "notes" / kind / id
+    record.parent.mkdir(exist_ok=True, parents=True)
+    record.write_bytes(b"\xc1")
+    start = len(server.output())
     try:
         server.start().wait_ready()
+        within(30, "the error is logged", lambda: "failed to finish interrupted work" in server.output()[start:])
     finally:
-        (directory / "damaged").unlink()
+        record.unlink()
+        server.lxc("storage", "volume", "delete", "default", "damaged")
