@@ -37,7 +37,7 @@ class Replicas(ABC):
 
     @abstractmethod
     async def names(self, set_name: str) -> set[str]:
-        """Return the names of the copies in a set that were received completely."""
+        """Return the names of the copies in a set that were received completely, and still have their data."""
 
     @abstractmethod
     async def capture(self, set_name: str, name: str, volume: Volume) -> None:

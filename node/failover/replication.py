@@ -81,7 +81,10 @@ class Interrupted(NodeError):
 
 
 class _Rejected(NodeError):
-    """The standby could not apply an incremental stream of the volume with the ID `volume`."""
+    """The standby could not apply an incremental stream of the volume with the ID `volume`.
+
+    `volume` is "" if the standby has asked for no stream, because it has lost a copy. It has then corrected its record.
+    """
 
     def __init__(self, volume: str, message: str) -> None:
         super().__init__(message)
@@ -626,7 +629,7 @@ class Replication:
         try:
             await offer.sender.check(response)
         except NodeError as error:
-            if response.status == HTTPStatus.PRECONDITION_FAILED and offer.streamed:
+            if response.status == HTTPStatus.PRECONDITION_FAILED:
                 raise _Rejected(offer.streamed, str(error)) from None
             raise
 

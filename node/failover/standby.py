@@ -64,7 +64,7 @@ class Standby:
         That is one commit, so the replicas of a group are from one moment. Until then, the previous ones stay complete.
 
         Raises:
-            PreconditionFailed: An incremental stream could not be applied to its parent.
+            PreconditionFailed: A recorded copy is missing, or an incremental stream could not be applied to its parent.
             NoSpace: A pool has no room for the copies.
             TooLarge: A copy exceeds its maximum size.
         """
@@ -135,7 +135,7 @@ class Standby:
         if not needed <= set[str]().union(*present.values()):
             remaining = {id: _with_only(replica, present[id]) for id, replica in previous.items()}
             await self._transact(partial(write, new=remaining))
-            raise NodeError(
+            raise PreconditionFailed(
                 f"The replica is missing on {name_of(view, node.member)}. The next replication will send the missing "
                 "data again"
             )

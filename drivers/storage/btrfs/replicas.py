@@ -49,7 +49,11 @@ class BtrfsReplicas(Replicas):
         return {area.name.removeprefix(REPLICA_PREFIX) for area in areas}
 
     async def names(self, set_name: str) -> set[str]:
-        return {file.parent.name for file in await trio.Path(self._area(set_name).path).glob(f"*/{_LAYOUT}")}
+        def find() -> set[str]:
+            complete = (file.parent for file in self._area(set_name).path.glob(f"*/{_LAYOUT}"))
+            return {copy.name for copy in complete if (copy / _TOP).exists()}
+
+        return await trio.to_thread.run_sync(find)
 
     async def capture(self, set_name: str, name: str, volume: Volume) -> None:
         await self._pool.copy_volume(volume, (await self._created_area(set_name)).volume(Path(name, _TOP)))
