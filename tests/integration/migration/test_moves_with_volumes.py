@@ -479,7 +479,7 @@ def test_volume_that_cannot_move_is_named(cluster: Cluster, api: Daemon) -> None
     api.lxc("config", "set", "other", "cluster.evacuate=stop")
     assert [row["action"] for row in api.get(f"{M1}/evacuation")["instances"]] == ["none", "stop"]
     with pytest.raises(
-        ApiError, match='"stuck" in project "default": The instance was not moved.* with "other", which stays'
+        ApiError, match='"stuck" in project "default": The instance was not moved.* with other, which stays'
     ):
         api.post(f"{M1}/state", {"action": "evacuate"})
     api.post(f"{M1}/state", {"action": "restore"})
