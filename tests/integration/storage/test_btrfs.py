@@ -164,6 +164,7 @@ def test_nearly_full_pool_is_reported_in_log_and_by_doctor(pool: Daemon) -> None
     within(10, "doctor shows the warning", lambda: message in pool.doctor())
     within(10, "the warning is logged", lambda: f"{message}: delete" in pool.output())
     assert scrape(pool).value("lxd_node_storage_pool_usage_ratio", pool="fast") == pytest.approx(0.93, abs=0.02)
+    (pool.mounted / "storage-pools/fast/filler").unlink()  # A pool with foreign files would keep its loop file.
 
 
 @pytest.mark.slow
