@@ -192,7 +192,7 @@ class Restore:
 
     def _new_instance(self, model: Model, saved: Item, name: str, member: str, index: int) -> Item:
         new = self._new(saved, name, member, index)
-        if self.replaces and not model.has_original(saved):
+        if self.replaces and not model.original(saved):
             return replace(new, stack=saved.stack, aliases=saved.aliases)
         return replace(new, stack=self.stack)
 
@@ -308,7 +308,7 @@ def restore_stack(g: Generator) -> Operation:
     [saved] = backup.stacks
     project = saved[0].project
     instances = [item for item in saved if item.kind == "instance"]
-    names = {item.id: (g.model.by_id(item.id) or item).name for item in instances}
+    names = {item.id: (g.model.original(item) or g.model.by_id(item.id) or item).name for item in instances}
     g.about += [*names.values(), *(volume["name"] for volume in listed["volumes"])]
     g.require(g.is_near(*g.about) and listed["project"] == project)
     g.require(sorted(names.values()) == sorted([listed["name"], *listed["group"]]))

@@ -366,10 +366,10 @@ class Model:
         """Return the instances of a stack, or none if the name is ""."""
         return [item for item in self.live("instance") if name and (item.project, item.stack) == (project, name)]
 
-    def has_original(self, saved: Item) -> bool:
-        """Return whether an instance from a backup or the trash still exists, so that it can only return as a copy."""
+    def original(self, saved: Item) -> Item | None:
+        """Return the instance that has the UUID of one from a backup or the trash. It may be a restored one."""
         present = (item for item in self.live("instance") if item.project == saved.project)
-        return any(item.config.get(_UUID) == saved.config.get(_UUID, "") for item in present)
+        return next((item for item in present if item.config.get(_UUID) == saved.config.get(_UUID, "")), None)
 
     def add(self, item: Item) -> Item:
         """Add and return a copy of an item, whose name must be free, and which must be on the member of its stack."""

@@ -213,7 +213,7 @@ def trash_restore(model: Model, trashed: Item, name: str) -> Operation:
     def bring_back(model: Model, item: Item, name: str) -> None:
         need(item.is_trashed)
         model.remove(item)
-        is_copy = name != item.name or model.has_original(item)
+        is_copy = name != item.name or model.original(item) is not None
         model.add(replace(item.as_copy() if is_copy else item, name=name, is_trashed=False, entry=""))
 
     def effect(model: Model, volumes: Sequence[Item], is_whole: bool) -> None:
