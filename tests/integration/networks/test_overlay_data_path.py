@@ -516,7 +516,7 @@ def test_traffic_needs_no_daemon_and_a_restart_changes_nothing(cluster: Cluster,
 
 @pytest.mark.release
 @pytest.mark.parametrize(
-    ("match", "advice"), [("", "Allow UDP port 4789"), ("meta length gt 1400", "carry 1500 bytes")]
+    ("match", "advice"), [("", "Allow UDP port 4789"), ("meta length gt 1400", "members to 1500 bytes")]
 )
 def test_doctor_tests_the_tunnels(cluster: Cluster, site: Site, match: str, advice: str) -> None:
     def blames_only_m3() -> bool:
