@@ -290,6 +290,25 @@ def test_container_fails_over_with_its_volume_and_snapshots(cluster: Cluster, we
     web.delete(VOLUME)
 
 
+@pytest.mark.release
+def test_standby_gets_the_copies_again_that_it_has_lost(cluster: Cluster, web: Daemon) -> None:
+    write(web, "/root/note", "in the snapshot")
+    web.lxc("snapshot", NAME, "kept")
+    replicate(web)
+    failover.wait_protected(web, NAME)
+    [replica] = replica_data(cluster[2])
+    for copy in list(replica.glob("*/0")):
+        subvolumes.delete(copy)
+
+    fail_over_with_diverged_data(cluster, web)
+    cluster[1].start().wait_ready()
+    failover.wait_set_aside(web)
+
+    assert web.lxc("exec", NAME, "--", "sh", "-c", "cat /root/note && touch /root/new").stdout == b"replicated"
+    web.lxc("restore", NAME, "kept")
+    assert read(web, "/root/note") == "in the snapshot"
+
+
 def metrics(member: Daemon) -> str:
     return member.request("GET", "/1.0/metrics")[2].decode()
 
