@@ -8,7 +8,8 @@ import contextvars
 import heapq
 import itertools
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -100,6 +101,19 @@ class WorkQueue:
         """Run `work(*arguments)` once, without retries or merging. An error is shown as a finding for a minute."""
         once = partial(self._tasks.run_once, self._name, kind.on(id), work, *arguments)
         self._schedule(_Job(kind, id, lambda _id: once()), trio.current_time())
+
+    @contextmanager
+    def retry_on_error(self, kind: JobKind, id: str, finish: Work) -> Iterator[None]:
+        """If the block fails, raise its error, and run `finish(id)` in the background until it succeeds.
+
+        The caller holds the object's lock. `finish` takes that lock, and does what the records then still call for.
+        """
+        try:
+            yield
+        except Exception:
+            if not self.has(kind, id):  # A request from within the job itself would defeat its backoff.
+                self.request(kind, id, finish, kind.first_retry)
+            raise
 
     def has(self, kind: JobKind, id: str) -> bool:
         """Return whether requested work is queued, is running or will be repeated."""

@@ -5,8 +5,7 @@ enforces. Each call states its `Reason`. Where no reason holds, the data must st
 volume or as diverged data. The functions raise `DriverError` or `OSError`, and can be repeated.
 """
 
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 import structlog
@@ -15,7 +14,6 @@ from lxdnode.drivers.restic.repository import Repository
 from lxdnode.drivers.storage.base import Driver, Hook, Volume, no_hook
 from lxdnode.drivers.storage.refresh import stage_for
 from lxdnode.drivers.storage.replicas import Replicas
-from lxdnode.node.machinery.work_queue import JobKind, Work, WorkQueue
 from lxdnode.node.records.deletions import Expired as Expired
 from lxdnode.node.records.deletions import Requested as Requested
 from lxdnode.node.records.deletions import Scratch as Scratch
@@ -123,19 +121,3 @@ async def forget_backups(repository: Repository, target: str, backups: Collectio
 async def prune_repository(repository: Repository) -> None:
     """Free the data in a repository that no backup refers to."""
     await repository.prune()
-
-
-@contextmanager
-def retried(jobs: WorkQueue, kind: JobKind, id: str, finish: Work) -> Iterator[None]:
-    """Retry a failed deletion in the background.
-
-    If the block fails, its error is raised, and `finish(id)` runs in the background until it succeeds.
-
-    The caller holds the object's lock. `finish` takes that lock, and deletes what the records then still call for.
-    """
-    try:
-        yield
-    except Exception:
-        if not jobs.has(kind, id):  # A request from within the job itself would defeat its backoff.
-            jobs.request(kind, id, finish, kind.first_retry)
-        raise

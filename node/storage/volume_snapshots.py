@@ -301,7 +301,7 @@ class VolumeSnapshots:
 
     async def delete_incomplete(self, id: str) -> None:
         """Delete a volume's partly created and partly deleted snapshots. The caller must hold its lock."""
-        with deletions.retried(self._node.jobs, _FINISH_DELETIONS, id, self._finish_deletions):
+        with self._node.jobs.retry_on_error(_FINISH_DELETIONS, id, self._finish_deletions):
             await self._remove(id, lambda snapshot: snapshot.phase != "created", Scratch())
 
     def resume_deletions(self, id: str) -> None:

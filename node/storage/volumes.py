@@ -208,7 +208,7 @@ class Volumes:
                 if (volume := self._node.store.view().get(VOLUMES, id, pool_id)) and volume.phase == "pending":
                     await self._undo_creation(driver, pool_id, created, id, kind)
 
-        with deletions.retried(self._node.jobs, _UNDO_CREATION, id, retry):
+        with self._node.jobs.retry_on_error(_UNDO_CREATION, id, retry):
             for volume in created:
                 await deletions.delete_volume(driver, volume, Scratch())
             await self.snapshots.remove_all(id, Scratch())

@@ -13,7 +13,6 @@ from lxdnode.node.machinery.work_queue import JobKind
 from lxdnode.node.projects import trash
 from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, Instance, Snapshot
 from lxdnode.node.state import Node
-from lxdnode.node.storage import deletions
 from lxdnode.node.storage.deletions import Scratch
 from lxdnode.node.storage.instance_snapshots import SnapshotVolumes
 from lxdnode.node.store.tables import Tx
@@ -49,7 +48,7 @@ class Removals:
         """
         view = self._node.store.view()
         instance = view.get(INSTANCES, id)
-        with deletions.retried(self._node.jobs, _FINISH, id, self._finish):
+        with self._node.jobs.retry_on_error(_FINISH, id, self._finish):
             if instance and (instance.deletion or trash.keeping(view, id)):
                 await self._root_volumes.remove_all(id, instance, instance.deletion or Scratch())
             else:
@@ -65,7 +64,7 @@ class Removals:
             if owner and owner.member == self._node.member:  # After a failover, the new member has the snapshot.
                 snapshot_db.delete_record(tx, id, snapshot_id)
 
-        with deletions.retried(self._node.jobs, _FINISH, id, self._finish):
+        with self._node.jobs.retry_on_error(_FINISH, id, self._finish):
             await self._snapshots.delete(instance.pool, instance.qualified_name, snapshot.name, reason)
             await self._node.delete_records(delete_record, "delete record of snapshot")
 

@@ -12,13 +12,10 @@ import pytest
 import structlog
 import trio
 
-from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.restic.repository import Repository
 from lxdnode.drivers.storage.base import Driver, Kind, Volume
 from lxdnode.drivers.storage.replicas import Replicas
 from lxdnode.node.machinery import logging
-from lxdnode.node.machinery.tasks import TaskRunner
-from lxdnode.node.machinery.work_queue import JobKind, WorkQueue
 from lxdnode.node.storage import deletions
 from lxdnode.node.storage.deletions import Expired, Reason, Replaced, Requested, Retired, Scratch, UnneededBackup
 
@@ -147,22 +144,3 @@ async def test_deletion_is_logged_with_its_reason_at_the_default_level(log: Path
 async def test_routine_deletion_is_not_logged(log: Path, reason: Reason) -> None:
     await destroy_one_of_each(reason)
     assert await trio.Path(log).read_text() == ""
-
-
-async def test_failed_deletion_is_retried_with_backoff(
-    nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
-) -> None:
-    jobs = WorkQueue(TaskRunner(), "instances")
-    nursery.start_soon(jobs.run)
-    attempts: list[float] = []
-
-    async def delete(id: str) -> None:
-        with deletions.retried(jobs, JobKind("delete", "volumes"), id, delete):
-            attempts.append(trio.current_time())
-            if len(attempts) < 5:
-                raise DriverError("busy")
-
-    with pytest.raises(DriverError):
-        await delete("v")
-    await trio.sleep(100)
-    assert attempts == [0, 1, 2, 4, 8]

@@ -2,6 +2,7 @@
 
 from contextvars import ContextVar
 
+import pytest
 import trio
 
 from lxdnode.node.errors import Unavailable
@@ -139,3 +140,21 @@ async def test_work_has_the_context_of_its_request(nursery: trio.Nursery, autoju
     queue.request(REPAIR, "a", work)
     await trio.sleep(1)
     assert seen == ["alice"]
+
+
+async def test_failed_block_is_retried_with_backoff(
+    nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
+) -> None:
+    queue = running(nursery)
+    attempts: list[float] = []
+
+    async def repair(id: str) -> None:
+        with queue.retry_on_error(REPAIR, id, repair):
+            attempts.append(trio.current_time())
+            if len(attempts) < 5:
+                raise OSError("busy")
+
+    with pytest.raises(OSError, match="busy"):
+        await repair("a")
+    await trio.sleep(100)
+    assert attempts == [0, 1, 2, 4, 8]
