@@ -1,13 +1,14 @@
 """Shift the UID/GID ownership of root and custom volumes to match the ID map of the container that uses them.
 
-The on-disk ID map is recorded in the database, so that files are never shifted twice. A shift that a daemon crash
-interrupted is always completed. Files are shifted by way of the empty map, so the IDs on disk show how far an
-interrupted shift got.
+The on-disk ID map is recorded in the database, so that files are never shifted twice. A shift that has failed, or that
+a daemon crash has interrupted, is always completed. Files are shifted by way of the empty map, so the IDs on disk show
+how far an interrupted shift got.
 """
 
 import os
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -20,15 +21,17 @@ from lxdnode.drivers.linux.idmap_shift import shift
 from lxdnode.drivers.storage import fsutil
 from lxdnode.drivers.storage.btrfs import nesting
 from lxdnode.drivers.storage.keys import LAST_MAP, SHIFTED, UNMAPPED
-from lxdnode.node.errors import NodeError, NotFound, Unavailable
+from lxdnode.node.errors import NodeError, NotFound, Superseded, Unavailable
 from lxdnode.node.instances import db as instance_db
 from lxdnode.node.instances.driver.handle import InstanceHandle
-from lxdnode.node.instances.intents import SHIFTS
+from lxdnode.node.instances.intents import SHIFTS, current
 from lxdnode.node.machinery.local_state import StateKind, log_recovery_errors
 from lxdnode.node.machinery.locks import Action
+from lxdnode.node.machinery.work_queue import JobKind
+from lxdnode.node.projects import trash
 from lxdnode.node.records.instances import INSTANCES, Expanded, expand
 from lxdnode.node.records.projects import split_qualified
-from lxdnode.node.records.storage import Volume, to_driver_volume
+from lxdnode.node.records.storage import VOLUMES, Volume, to_driver_volume
 from lxdnode.node.state import Node
 from lxdnode.node.storage import disks, locking, volume_snapshots, volumes_db
 from lxdnode.node.storage.manager import Storage
@@ -39,41 +42,70 @@ from lxdnode.node.store.tables import Tx
 _Devices = Mapping[str, Mapping[str, str]]
 
 
+@dataclass(frozen=True, kw_only=True)
+class _VolumeKind:
+    """What a `Shifter` needs to know about root volumes, or about custom volumes. The functions take an object's ID.
+
+    Attributes:
+        table: The table of the objects' records.
+        locate: Returns the directory with the files. Raises NotFound or Superseded unless this member has the object.
+        lock: Returns a context manager that locks the object for a shift.
+        record: Transaction function that stores the encoded on-disk ID map. It raises the same errors as `locate`,
+            because after a failover the object's record describes the files of another member.
+    """
+
+    table: str
+    intents: StateKind[ShiftIntent]
+    locate: Callable[[str], Path]
+    lock: Callable[[str], AbstractAsyncContextManager[None]]
+    record: Callable[[Tx, str, str], None]
+
+
 class Shifter:
     """Changes the owners of a volume's files to match a container's UID/GID map, in a way that survives a crash.
 
-    There is one `Shifter` for each kind of volume. Methods raise NodeError or DriverError.
-
-    Args:
-        record: Transaction function that stores the on-disk ID map. It receives the transaction, the ID and the map.
+    There is one `Shifter` for each kind of volume. Methods raise NodeError or DriverError. A shift that has failed is
+    retried in the background, because the volume cannot be replicated or backed up until the shift is complete.
     """
 
-    def __init__(self, node: Node, kind: StateKind[ShiftIntent], record: Callable[[Tx, str, str], None]) -> None:
+    def __init__(self, node: Node, kind: _VolumeKind) -> None:
         self._node = node
         self._kind = kind
-        self._record = record
+        self._retry = JobKind("finish the UID/GID shift of", kind.table, last_retry=60.0)
 
-    def unfinished_ids(self) -> list[str]:
-        """Return the IDs of the volumes in which a change of the files' owners (a UID/GID shift) is unfinished."""
-        return self._node.local_state.names(self._kind)
+    def is_unfinished(self, id: str) -> bool:
+        """Return whether a change of the owners of a volume's files (a UID/GID shift) has begun and is not complete."""
+        return id in self._node.local_state.names(self._kind.intents)
 
-    def interrupted_ids(self) -> Iterator[str]:
-        """Return the IDs of the volumes with an unfinished UID/GID shift, except those being shifted right now."""
-        return (id for id in self.unfinished_ids() if not self._node.locks.other_holder(id))
+    async def recover(self) -> None:
+        """Complete the shifts that a crash has interrupted. Copies rely on the files matching the recorded ID map."""
+        for id in self._node.local_state.names(self._kind.intents):
+            if self._node.locks.other_holder(id):  # The volume is being shifted right now.
+                continue
+            with log_recovery_errors(id=id):
+                try:
+                    await self._complete(id)
+                except NotFound:
+                    if not trash.keeping(self._node.store.view(), id):  # The user can still restore the files.
+                        await self._node.local_state.delete(self._kind.intents, id)
 
-    async def clear_intent(self, id: str) -> None:
-        """Delete the crash recovery record of a volume's UID/GID shift.
+    async def _complete_after_failure(self, id: str) -> None:
+        await self._node.ready.wait()
+        if self.is_unfinished(id):
+            await self._node.store.confirm()  # Without a quorum, each attempt would walk through all files in vain.
+            async with self._kind.lock(id):
+                with suppress(NotFound, Superseded):  # A deletion or a failover decides what becomes of the files.
+                    await self._complete(id)
 
-        Call this when the shift is complete, or the files were deleted or replaced.
-        """
-        await self._node.local_state.delete(self._kind, id)
+    async def _complete(self, id: str) -> None:
+        await self.current_idmap(id, self._kind.locate(id), ())
 
     async def current_idmap(self, id: str, path: Path, recorded: IdMap) -> IdMap:
         """Return the UID/GID map that a volume's files follow.
 
         An interrupted change of their owners is completed first.
         """
-        intent = self._node.local_state.get(self._kind, id)
+        intent = self._node.local_state.get(self._kind.intents, id)
         if intent is None:
             return recorded
         await self._shift(id, path, decode(intent.old), decode(intent.new), intent)
@@ -100,24 +132,26 @@ class Shifter:
                     await self._shift(id, path, before, after)
 
     async def _shift(self, id: str, path: Path, old: IdMap, new: IdMap, intent: ShiftIntent | None = None) -> None:
-        await trio.to_thread.run_sync(fsutil.require_no_mounts, path)
-        read_only = intent.read_only if intent else await trio.to_thread.run_sync(nesting.read_only_ids, path)
-        await self._node.local_state.put(self._kind, id, ShiftIntent(encode(old), encode(new), read_only))
-        await trio.to_thread.run_sync(nesting.set_read_only, path, read_only, False)
-        try:
-            await trio.to_thread.run_sync(partial(shift, path, old, new, resumed=intent is not None))
-        except OSError as error:
-            raise DriverError(
-                f"Failed to shift the UID/GID ownership of the files in {path}: {error.strerror}"
-            ) from error
-        await trio.to_thread.run_sync(nesting.set_read_only, path, read_only, True)
-        await fsutil.sync(path)
-        await self._node.store.transact(
-            lambda tx: self._record(tx, id, encode(new)),
-            requestor=f"member:{self._node.member}",
-            request="shift file ownership",
-        )
-        await self.clear_intent(id)
+        node = self._node
+        with node.jobs.retry_on_error(self._retry, id, self._complete_after_failure):
+            await trio.to_thread.run_sync(fsutil.require_no_mounts, path)
+            read_only = intent.read_only if intent else await trio.to_thread.run_sync(nesting.read_only_ids, path)
+            await node.local_state.put(self._kind.intents, id, ShiftIntent(encode(old), encode(new), read_only))
+            await trio.to_thread.run_sync(nesting.set_read_only, path, read_only, False)
+            try:
+                await trio.to_thread.run_sync(partial(shift, path, old, new, resumed=intent is not None))
+            except OSError as error:
+                raise DriverError(
+                    f"Failed to shift the UID/GID ownership of the files in {path}: {error.strerror}"
+                ) from error
+            await trio.to_thread.run_sync(nesting.set_read_only, path, read_only, True)
+            await fsutil.sync(path)
+            await node.store.transact(
+                lambda tx: self._kind.record(tx, id, encode(new)),
+                requestor=f"member:{node.member}",
+                request="shift file ownership",
+            )
+            await node.local_state.delete(self._kind.intents, id)
 
 
 class RootfsShifter:
@@ -126,7 +160,14 @@ class RootfsShifter:
     def __init__(self, node: Node, storage: Storage) -> None:
         self._node = node
         self._storage = storage
-        self._shifts = Shifter(node, SHIFTS, instance_db.set_disk_idmap)
+        kind = _VolumeKind(
+            table=INSTANCES.name,
+            intents=SHIFTS,
+            locate=self._locate,
+            lock=partial(node.locks.hold, action=Action.SHIFT_OWNERS),
+            record=self._record,
+        )
+        self._shifts = Shifter(node, kind)
 
     async def prepare(self, instance: Expanded, rootfs: Path) -> tuple[bool, str]:
         """Prepare the file ownership of a rootfs for a start.
@@ -157,14 +198,15 @@ class RootfsShifter:
 
         Copies and published images rely on the files matching the recorded ID map.
         """
-        for id in self._shifts.interrupted_ids():
-            with log_recovery_errors(instance=id):
-                try:
-                    instance = expand(self._node.store.view(), id)
-                    rootfs = self._storage.root(instance.record.pool, instance.qualified_name)
-                    await self._shifts.current_idmap(id, rootfs, rootfs_idmap(instance))
-                except NotFound:
-                    await self._shifts.clear_intent(id)
+        await self._shifts.recover()
+
+    def _locate(self, id: str) -> Path:
+        instance = current(self._node, id)
+        return self._storage.root(instance.pool, instance.qualified_name)
+
+    def _record(self, tx: Tx, id: str, disk_map: str) -> None:
+        current(self._node, id, tx)
+        instance_db.set_disk_idmap(tx, id, disk_map)
 
 
 def _can_map_rootfs(rootfs: Path) -> bool:
@@ -192,7 +234,14 @@ class VolumeShifter:
     def __init__(self, node: Node, pools: Pools) -> None:
         self._node = node
         self._pools = pools
-        self._shifts = Shifter(node, volume_snapshots.SHIFTS, volumes_db.set_disk_idmap)
+        kind = _VolumeKind(
+            table=VOLUMES.name,
+            intents=volume_snapshots.SHIFTS,
+            locate=lambda id: self._find(id)[1],
+            lock=partial(locking.hold, node, action=Action.SHIFT_OWNERS),
+            record=self._record,
+        )
+        self._shifts = Shifter(node, kind)
         self._live: list[Mapping[str, InstanceHandle]] = []
         self._starting: list[tuple[str, str]] = []
         """(container ID, volume ID) for each volume that a container is about to use."""
@@ -256,6 +305,10 @@ class VolumeShifter:
         pool, volume = volumes_db.locate_on_member(self._node.store.view(), id, self._node.member)
         return volume, self._pools.driver(pool).path(to_driver_volume(volume))
 
+    def _record(self, tx: Tx, id: str, disk_map: str) -> None:
+        volumes_db.locate_on_member(tx, id, self._node.member)
+        volumes_db.set_disk_idmap(tx, id, disk_map)
+
     async def _shift_for(self, instance: str, id: str, wanted: IdMap) -> None:
         work = self._node.locks.other_holder(id)
         if work is not Action.SHIFT_OWNERS and not self._needs_shift(instance, id, wanted):
@@ -284,7 +337,7 @@ class VolumeShifter:
             raise DriverError(f'Storage volume "{volume.name}" is being moved: try again when the move has finished')
         if volume.is_block or is_true(volume.config.get(UNMAPPED)):
             return False
-        if is_same(_volume_idmap(volume), wanted) and id not in self._shifts.unfinished_ids():
+        if is_same(_volume_idmap(volume), wanted) and not self._shifts.is_unfinished(id):
             return False
         self._check_unused(instance, id, volume)
         return True
@@ -308,13 +361,7 @@ class VolumeShifter:
 
         Copies rely on the files matching the recorded ID map.
         """
-        for id in self._shifts.interrupted_ids():
-            with log_recovery_errors(volume=id):
-                try:
-                    volume, path = self._find(id)
-                    await self._shifts.current_idmap(id, path, _volume_idmap(volume))
-                except NotFound:
-                    await self._shifts.clear_intent(id)
+        await self._shifts.recover()
 
 
 def _volume_idmap(volume: Volume) -> IdMap:

@@ -75,6 +75,8 @@ from lxdnode.node.storage.manager import Storage
 from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)
+_BACKGROUND_ACTIONS = (Action.SCHEDULED, Action.REPLICATE, Action.RECOVER, Action.SHIFT_OWNERS)
+"""The actions on an instance that the daemon begins by itself."""
 _RECORD_USE = JobKind("record the use of the image of", INSTANCES.name)
 _FINISH_STOP = JobKind("finish the stop of", INSTANCES.name)
 _REPORT_WAIT = JobKind("record the crash of", INSTANCES.name)
@@ -764,7 +766,7 @@ class Lifecycle:
             # No client has asked for a scheduled snapshot or for the cleanup after an exit or a transfer, so none
             # expects "busy". `lxc move` deletes the instance as soon as the other server has it.
             while (
-                (holder := self._node.locks.other_holder(id)) in (Action.SCHEDULED, Action.REPLICATE, Action.RECOVER)
+                (holder := self._node.locks.other_holder(id)) in _BACKGROUND_ACTIONS
                 or (holder is Action.STOP and id in self._exited)
                 or (holder is Action.MIGRATE and id in self.transfers.delivered)
                 or self._looks_finished(id, holder)

@@ -292,12 +292,14 @@ def test_partially_shifted_volume_stays_on_its_member(pool: CephCluster) -> None
     pool.one.post(f"{POOLS}/shared/volumes/custom", {"name": "data", "config": {"size": "64MiB"}})
     files = pool.one.mounted / "storage-pools/shared/custom/default_data"
     disk = {"type": "disk", "pool": "shared", "source": "data", "path": "/data"}
-    for member, name, message in ((pool.one, "c1", "Failed to shift"), (pool.two, "c2", "shift .* was interrupted")):
-        create(member, "shared", name, pool.fingerprint)
-        url = f"/1.0/containers/{name}"
-        with pool.one.read_only(files), pytest.raises(ApiError, match=message):
-            member.patch(url, {"devices": member.get(url)["devices"] | {"data": disk}})
-            member.put(f"{url}/state", {"action": "start"})
+    attempts = ((pool.one, "c1", "Failed to shift"), (pool.two, "c2", "shift .* was interrupted"))
+    with pool.one.read_only(files):
+        for member, name, message in attempts:
+            create(member, "shared", name, pool.fingerprint)
+            url = f"/1.0/containers/{name}"
+            with pytest.raises(ApiError, match=message):
+                member.patch(url, {"devices": member.get(url)["devices"] | {"data": disk}})
+                member.put(f"{url}/state", {"action": "start"})
     for name in ("c1", "c2"):
         pool.one.delete(f"/1.0/containers/{name}")
     pool.one.delete(f"{POOLS}/shared/volumes/custom/data")

@@ -8,12 +8,13 @@ from pathlib import Path
 import pytest
 import trio
 
-from lxdnode.node.machinery.local_state import LocalState, StateKind
+from lxdnode.node.machinery.local_state import LocalState
 from lxdnode.node.records.storage import KIND, VOLUMES
-from lxdnode.node.storage.volume_snapshots import ShiftIntent
+from lxdnode.node.records.trash import TRASH
+from lxdnode.node.storage.volume_snapshots import SHIFTS, ShiftIntent
 from lxdnode.node.store.tables import View
 from lxdnode.raft import recovery
-from tests.harness.daemons import ApiError, Daemon
+from tests.harness.daemons import ApiError, Daemon, within
 from tests.harness.overlays import unmappable
 
 pytestmark = pytest.mark.slow
@@ -186,9 +187,7 @@ def test_interrupted_volume_shift_is_completed(server: Daemon, launch: Launch, f
     server.kill()
     view = View(recovery.read(server.directory / "raft").state)
     [(id, _)] = view.all(VOLUMES, str(view.find(KIND, "over")))
-    trio.run(
-        LocalState(server.directory / "notes").put, StateKind("volumes", ShiftIntent), id, ShiftIntent(shifted, "[]")
-    )
+    trio.run(LocalState(server.directory / "notes").put, SHIFTS, id, ShiftIntent(shifted, "[]"))
     os.chown(files / "a", 0, 0)
     server.start().wait_ready()
     assert {path.stat().st_uid for path in (files, files / "a", files / "b")} == {0}
@@ -223,18 +222,40 @@ def test_file_with_too_many_xattrs_does_not_block_shift(
     assert run(server, launch("other", OTHER, data=disk), "stat -c %u /srv/a/odd /srv/a/b/f") == "0\n7\n"
 
 
-@pytest.mark.release
-def test_partially_shifted_volume_cannot_be_copied_or_moved(
+def test_partially_shifted_volume_is_not_copied_until_the_daemon_has_completed_the_shift(
     server: Daemon, launch: Launch, on_btrfs: tuple[Path, dict[str, str]]
 ) -> None:
     """The result would permanently have the wrong ownership on some files."""
     (files, disk), url = on_btrfs, "/1.0/storage-pools/fast/volumes/custom"
     copy = {"name": "copied", "source": {"type": "copy", "name": "vol", "pool": "fast"}}
-    with server.read_only(files), pytest.raises(ApiError, match="Failed to shift the UID/GID ownership"):
-        launch("other", OTHER, data=disk)
-    for path, body in (("", copy), ("/vol/snapshots", {"name": "s"}), ("/vol", {"name": "moved", "pool": "default"})):
-        with pytest.raises(ApiError, match="UID/GID shift .* was interrupted"):
-            server.post(url + path, body)
-    server.lxc("start", "one")
+    requests = (("", copy), ("/vol/snapshots", {"name": "s"}), ("/vol", {"name": "moved", "pool": "default"}))
+    with server.read_only(files):
+        with pytest.raises(ApiError, match="Failed to shift the UID/GID ownership"):
+            launch("other", OTHER, data=disk)
+        for path, body in requests:
+            with pytest.raises(ApiError, match="UID/GID shift .* was interrupted"):
+                server.post(url + path, body)
+    within(90, "the shift is complete", lambda: server.get(f"{url}/vol")["config"]["volatile.idmap.last"] == "[]")
     server.post(url, copy)
-    assert (files.with_name("default_copied") / "a/b/f").stat().st_uid == files.stat().st_uid + 7
+    assert (files.with_name("default_copied") / "a/b/f").stat().st_uid == 7
+    server.lxc("start", "other")
+    assert run(server, "other", "stat -c %u /srv/a/odd /srv/a/b/f") == "0\n7\n"
+
+
+def test_partially_shifted_volume_gets_its_owners_after_a_restart_in_the_trash(
+    server: Daemon, launch: Launch, on_btrfs: tuple[Path, dict[str, str]]
+) -> None:
+    """Regression: crash recovery took the volume for deleted, and forgot that its shift had begun."""
+    (files, disk), url = on_btrfs, "/1.0/storage-pools/fast/volumes/custom"
+    server.lxc("config", "device", "remove", "one", "data")
+    server.lxc("config", "set", "trash.retention", "1d")
+    shifted = server.get(f"{url}/vol")["config"]["volatile.idmap.last"]
+    os.chown(files / "a/b/f", 7, 0)
+    server.delete(f"{url}/vol")
+    server.lxc("config", "unset", "trash.retention")
+    server.kill()
+    [(id, _entry)] = View(recovery.read(server.directory / "raft").state).all(TRASH)
+    trio.run(LocalState(server.directory / "notes").put, SHIFTS, id, ShiftIntent(shifted, "[]"))
+    server.start().wait_ready()
+    server.post(f"/1.0/trash/{id}", {})
+    assert run(server, launch("other", data=disk), "stat -c %u /srv/a/odd /srv/a/b/f") == "0\n7\n"
