@@ -6,6 +6,7 @@ from typing import Literal
 
 import msgspec
 
+from lxdnode.drivers.errors import split_remedy
 from lxdnode.drivers.linux.idmap import Range
 from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.failover.manager import Failover
@@ -29,6 +30,7 @@ class Finding(msgspec.Struct, frozen=True):
 
     Attributes:
         type: The title of a `FindingType`.
+        message: What is wrong. The hint of a quoted error (see `with_remedy`) becomes its last sentence.
         remedy: How to fix the problem.
         subject: What has the problem, if several things can. With `type`, it identifies the problem over time.
         entity_url: API URL of the affected object.
@@ -64,6 +66,9 @@ class Finding(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         if not self.code:
             msgspec.structs.force_setattr(self, "code", FindingType(self.type).name.lower())
+        message, hint = split_remedy(self.message)
+        if hint:  # It stays out of `remedy`, which administrators trust, because a message can quote a guest.
+            msgspec.structs.force_setattr(self, "message", f"{message}. {hint}")
 
     def get_impact(self) -> Impact:
         """Return whether a service is down, something needs attention, or this is only for information."""

@@ -11,6 +11,7 @@ from lxdnode.node.diagnostics.finding_types import FindingType
 from lxdnode.node.diagnostics.findings import Context, Finding
 from lxdnode.node.instances import failures
 from lxdnode.node.instances.addresses import dns_names
+from lxdnode.node.instances.config.volatile import UNFINISHED_RESTORE
 from lxdnode.node.machinery.tasks import Task
 from lxdnode.node.machinery.trio_util import Sliced
 from lxdnode.node.records.healthcheck_keys import check_of
@@ -53,6 +54,10 @@ _REMEDIES = {
     ),
 }
 """The fields stand for the commands of `_commands`."""
+_FINISH_RESTORE = (
+    'Repeat "lxd-node backup restore" with "--replace". To use the data as it is, run "{accept}" and then "{start}"'
+)
+"""The remedy for an instance that is down after an unfinished restore, which refuses every start."""
 _TABLES = (FAILURES.name, HEALTH.name, UPDATES.name, INSTANCE_ALIASES.name)
 _SEVERITIES: dict[FindingType, Severity] = {
     FindingType.INSTANCE_RESTARTING: "high",
@@ -78,12 +83,19 @@ async def check_instances(context: Context) -> list[Finding]:
             if counts[type, instance.project] <= _MAX_NAMED:
                 source = url("instances", instance.name, project=instance.project)
                 commands = _commands(instance.name, instance.project)
-                findings.append(_finding(type, f'Instance "{name}": {reason}', name, commands, source))
+                remedy = _remedy(context.view, id, type).format_map(commands)
+                findings.append(_finding(type, f'Instance "{name}": {reason}', name, remedy, source))
     for (type, project), count in counts.items():
         if count > _MAX_NAMED:
             message = f'This also applies to {count - _MAX_NAMED} more instances of project "{project}"'
-            findings.append(_finding(type, message, f"project {project}", _commands("NAME", project)))
+            remedy = _REMEDIES[type].format_map(_commands("NAME", project))
+            findings.append(_finding(type, message, f"project {project}", remedy))
     return findings
+
+
+def _remedy(view: View, id: str, type: FindingType) -> str:
+    is_unfinished = type is FindingType.INSTANCE_DOWN and expand(view, id).status.volatile.get(UNFINISHED_RESTORE)
+    return _FINISH_RESTORE if is_unfinished else _REMEDIES[type]
 
 
 def _commands(name: str, project: str) -> dict[str, str]:
@@ -98,12 +110,13 @@ def _commands(name: str, project: str) -> dict[str, str]:
         "edit": command("lxd-node config edit", name),
         "override": command("lxd-node config device override", name, "NIC", "dns.aliases="),
         "unset": command("lxd-node config unset", name, "volatile.inactive_aliases"),
+        "accept": command("lxd-node config unset", name, UNFINISHED_RESTORE),
     }
 
 
-def _finding(type: FindingType, message: str, subject: str, commands: dict[str, str], source: str = "") -> Finding:
+def _finding(type: FindingType, message: str, subject: str, remedy: str, source: str = "") -> Finding:
     severity = _SEVERITIES.get(type, "moderate")
-    remedy = (_OUT_OF_MEMORY if OUT_OF_MEMORY in message else "") + _REMEDIES[type].format_map(commands)
+    remedy = (_OUT_OF_MEMORY if OUT_OF_MEMORY in message else "") + remedy
     return Finding(type, severity, message, remedy, subject, source, is_outage=type in _OUTAGES)
 
 

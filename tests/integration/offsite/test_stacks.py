@@ -355,11 +355,13 @@ def test_stack_is_reported_as_down_until_its_unfinished_restore_is_repeated(clus
     within(60, "the stack has stopped", lambda: not running(api, "half"))
     api.lxc("profile", "delete", "needed")
 
-    def outages() -> list[str]:
+    def outages() -> list[dict[str, Any]]:
         findings = api.get("/1.0/health-checks")["findings"]
-        return [found["message"] for found in findings if found["impact"] == "down" and "half-db" in found["message"]]
+        return [found for found in findings if found["impact"] == "down" and "half-db" in found["message"]]
 
-    assert "The restore has not finished" in within(120, "the stack is reported as down", outages)[0]
+    outage = within(120, "the stack is reported as down", outages)[0]
+    assert "The restore has not finished" in outage["message"] and "[hint" not in outage["message"]
+    assert 'Repeat "lxd-node backup restore"' in outage["remedy"]
     api.patch(f"{TARGETS}/vault", {"config": {"limits.download": ""}})
     api.lxc("profile", "create", "needed")
     backup(api, "restore", "half", "--replace")
