@@ -74,7 +74,7 @@ _CAUSES = {
     r"permission denied \(|unauthorized|forbidden|access ?denied|signature we calculated|access key": _REFUSED,
     "dial tcp|connect to host|resolve hostname|connection (refused|reset|lost|closed)|not responding": _UNREACHABLE,
     # OpenSSH and rclone have no error of their own for a full disk.
-    r"save\(<.*(ssh_fx_failure|500 internal server error)": _PROBABLY_FULL,
+    r"save\(<.*(ssh_fx_failure|500 internal server error|putobject: internal error)": _PROBABLY_FULL,
 }
 """Explanations of restic's error output, by pattern. The first match decides."""
 
