@@ -54,10 +54,11 @@ async def test_snapshots_of_the_copy_share_their_data(pools: list[Driver], histo
     if history == "copied":
         sources = COPIES
         await transfer.copy(here, here, ORIGINALS, sources)
+    ballast = (await there.resources()).used  # An empty ZFS pool already reserves some space.
     await transfer.copy(there, here, sources, COPIES)
     await assert_same_files(here, sources, there, COPIES)
     await fsutil.sync(there.path(COPIES[-1]))
-    used = occupied(there.mount_point) if there.name == "btrfs" else (await there.resources()).used
+    used = occupied(there.mount_point) if there.name == "btrfs" else (await there.resources()).used - ballast
     assert SHARED_SIZE <= used < 1.5 * SHARED_SIZE
     await assert_no_temporary_data(here, there)
 
