@@ -52,7 +52,10 @@ class Part:
 
 
 PARTS = {
-    "zfs": Part("ZFS pools", "lab", "zfs", _LAB),
+    # ZFS takes hours under emulation. The summary records only complete parts, so it is divided into three.
+    "zfs-driver": Part("the ZFS driver, and its exchange with LXD", "lab", "^tests/(drivers|compat)/.*zfs", _LAB),
+    "zfs-copies": Part("copies and refreshes on ZFS", "lab", "(round_trip|refresh_streams|/vms/).*zfs", _LAB),
+    "zfs": Part("daemons on ZFS pools", "lab", "zfs", _LAB),
     # User-mode Linux is several times faster, but has no managed bridges. Tests that need one are in `lab-pools`.
     "lvm": Part("LVM pools", "lab", "^(?!.*(projects/|pool_recovery)).*lvm", _UML),
     "lvm-space": Part("shrunk volumes and full thin pools", "lab", "test_storage_(block_replacement|full)", _UML),
