@@ -676,7 +676,7 @@ class Lifecycle:
         else:
             await self.restarts.leave_stopped(id)
             if self._is_here(id) and _is_due_to_run(self._reports.expand_with_pending(id)):
-                await self._reports.report(id, STOPPED)
+                await self._reports.report_stays_stopped(id)
                 await self._delete_ephemeral(id)
 
     async def _stop_reboot_loop(self, id: str) -> None:

@@ -197,7 +197,7 @@ class AutoRestarts:
         """
         if self._waiting.get(id) or self.is_down(id):
             self.cancel(id)
-            await self._reports.report(id, STOPPED, "instance-stopped")
+            await self._reports.report_stays_stopped(id, "instance-stopped")
             await self._delete_ephemeral(id)
 
     async def resume(self) -> None:

@@ -211,6 +211,10 @@ class StatusWriter:
                 known = msgspec.structs.replace(known, failure=failure)
             await self._commit_or_enqueue(id, known.merged_with(state, event, now, extra, stateful))
 
+    async def report_stays_stopped(self, id: str, event: str = "") -> None:
+        """Record that a stopped instance is no longer meant to run. It keeps its checkpoint, if it has one."""
+        await self.report(id, STOPPED, event, stateful=self.expand_with_pending(id).status.stateful)
+
     async def report_ready(self, id: str, is_ready: bool) -> None:
         """Record whether an instance's guest is ready, if that is a change. Without quorum, the report is queued."""
         if self.is_ready(id) == is_ready:
