@@ -10,7 +10,7 @@ from trio.testing import wait_all_tasks_blocked
 from lxdnode.node.errors import NodeError
 from lxdnode.node.instances.lifecycle.lifecycle import Lifecycle
 from lxdnode.node.machinery.locks import Action, Locks
-from lxdnode.node.records.instances import INSTANCES, STATUS, STOPPED, Instance, Status, expand
+from lxdnode.node.records.instances import INSTANCES, STATUS, Instance, Status, expand
 from lxdnode.node.store.tables import Tx, View
 from tests.harness.records import committed
 
@@ -28,7 +28,9 @@ class Host:
         node = MagicMock(member=1, locks=self.locks, store=MagicMock(view=lambda: view))
         node.jobs.start = lambda _kind, _id, work, *arguments: nursery.start_soon(work, *arguments)
         self.live: Any = MagicMock(ended=trio.Event(), running=AsyncMock())
-        self.reports = MagicMock(report=AsyncMock(), expand_with_pending=lambda id: expand(view, id))
+        self.reports = MagicMock(
+            report=AsyncMock(), report_stays_stopped=AsyncMock(), expand_with_pending=lambda id: expand(view, id)
+        )
         self.lease = MagicMock(is_handing_over=lambda _id: False)
         other = MagicMock()
         self.lifecycle = Lifecycle(node, other, other, other, other, self.reports, self.lease, other)
@@ -67,7 +69,7 @@ async def test_stop_that_ends_the_shutdown_of_an_evacuation_is_recorded_last(nur
         await wait_all_tasks_blocked()
         host.exit()
     await wait_all_tasks_blocked()
-    host.reports.report.assert_called_once_with("web", STOPPED)
+    host.reports.report_stays_stopped.assert_awaited_once_with("web")
 
 
 async def test_stop_fails_if_the_target_of_a_handover_would_not_learn_of_it(nursery: trio.Nursery) -> None:
