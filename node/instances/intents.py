@@ -219,8 +219,8 @@ def check_no_pending_shift(local_state: LocalState, id: str) -> None:
     """
     if id in local_state.names(SHIFTS):
         raise NodeError(
-            "A UID/GID shift of the container's files was interrupted. The shift is retried every minute. If this "
-            "error persists, start the container to see the cause, or restore a snapshot"
+            "A UID/GID shift of the container's files was interrupted. If this error persists after a minute, start "
+            "the container to complete the shift, or restore a snapshot"
         )
 
 

@@ -120,8 +120,8 @@ def check_no_pending_shift(local_state: LocalState, id: str, volume: Volume) -> 
     if id in local_state.names(SHIFTS):
         raise NodeError(
             f"A UID/GID shift of the files in volume '{volume.name}' was interrupted, so some files have the wrong "
-            "owner. The shift is retried every minute. If this error persists, start a container that uses the volume "
-            "on the volume's member to see the cause, or restore a snapshot"
+            "owner. If this error persists after a minute, complete the shift by starting a container that uses the "
+            "volume on the volume's member. Alternatively, restore a snapshot"
         )
 
 
