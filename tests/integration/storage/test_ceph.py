@@ -453,11 +453,13 @@ def test_stack_with_a_common_volume_moves_and_fails_over_as_a_whole(pool: CephCl
     try:
         within(90, "the refusal", lambda: b"whole stack" in api.lxc("move", "c1", "--target=m2", check=False).stderr)
         within(180, "Ceph times out the lost host", lambda: api.command("move", "shop", "--target=m2"))
+        # The start takes over the custom volume. The hosts share a kernel, so with a network the dead host's RBD client
+        # would come back and hold that volume again.
+        api.lxc("start", *names, timeout=300)
     finally:
         pool.members.switch.heal(1)
-    api.lxc("start", *names, timeout=300)
+        pool.one.start().wait_ready()
     assert runs_on() == "m2"
-    pool.one.start().wait_ready()
     api.lxc("delete", "--force", *names, timeout=300)
     api.delete(f"{POOLS}/shared/volumes/custom/data")
 
