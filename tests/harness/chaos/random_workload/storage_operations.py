@@ -214,7 +214,10 @@ def trash_restore(model: Model, trashed: Item, name: str) -> Operation:
         need(item.is_trashed)
         model.remove(item)
         is_copy = name != item.name or model.original(item) is not None
-        model.add(replace(item.as_copy() if is_copy else item, name=name, is_trashed=False, entry=""))
+        restored = replace(item.as_copy() if is_copy else item, name=name, is_trashed=False, entry="")
+        if any(other.member != item.member for other in model.stack(item.project, item.stack)):
+            restored.stack = ""  # The stack has moved since the deletion, and the trash has not.
+        model.add(restored)
 
     def effect(model: Model, volumes: Sequence[Item], is_whole: bool) -> None:
         need(operation.error or sorted(volume.name for volume in volumes) == sorted(operation.result["volumes"]))
