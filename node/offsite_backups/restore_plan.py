@@ -718,7 +718,7 @@ class Planner:
             return self._view.get_by_name(POOLS, self._options.pool)[1].name
         return importer.choose_pool(self._view, self._options.project, saved)
 
-    def _spec(self, saved: SavedInstance, volumes: Iterable[PlannedVolume]) -> InstanceSpec:
+    def _spec(self, saved: SavedInstance, volumes: Sequence[PlannedVolume]) -> InstanceSpec:
         """Return the specification of the restored instance, with its disks on the planned volumes."""
         view = self._view
         options = self._options
@@ -739,17 +739,26 @@ class Planner:
         devices = dict(spec.devices)
         if not any(disk.get("path") == "/" and disk.get("pool") == pool for disk in expanded.values()):
             devices = dict(importer.override_root_pool(view, spec, pool))
-        present = {
-            disk.device: (disk.pool, disk.name) for disk in disks.resolve(view, spec.project, self._member, expanded)
-        }
+        resolved = disks.resolve(view, spec.project, self._member, expanded)
+        present = {disk.device: (disk.pool, disk.name) for disk in resolved}
+        if options.is_copy:  # A profile may have attached one of the original's volumes since the backup.
+            copies = {volume.saved.id: volume for volume in volumes if volume.saved.id not in ("", volume.id)}
+            for attached in resolved:
+                if copy := copies.get(attached.volume):
+                    devices[attached.device] = _attaching(expanded[attached.device], copy)
         for volume in volumes:
             for name, disk in saved.disks_of(volume.saved).items():
                 if present.get(name) != (volume.pool, volume.record.name):
-                    devices[name] = disk | {"pool": volume.pool, "source": renamed_source(disk, volume.record.name)}
+                    devices[name] = _attaching(disk, volume)
                 is_original = volume.fate == "attach" and volume.id == volume.saved.id
                 if is_original and saved.stack and not options.keep_addresses:
                     devices |= identity.with_read_only_volumes({name: devices.get(name, disk)})
         return replace(spec, devices=devices)
+
+
+def _attaching(disk: Mapping[str, str], volume: PlannedVolume) -> dict[str, str]:
+    """Return a disk device that attaches a planned volume instead of its present source."""
+    return {**disk, "pool": volume.pool, "source": renamed_source(disk, volume.record.name)}
 
 
 def _alias_sharers(saved: SavedInstance, instances: Iterable[SavedInstance]) -> list[str]:

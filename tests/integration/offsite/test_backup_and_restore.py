@@ -911,6 +911,25 @@ def test_restore_asks_for_the_size_of_a_volume_that_was_missing(cluster: Cluster
 
 
 @pytest.mark.release
+def test_copy_writes_to_its_own_volume_through_a_disk_that_a_profile_has_gained(cluster: Cluster) -> None:
+    server = cluster[1]
+    server.post("/1.0/profiles", {"name": "gaining"})
+    launch(server, "wiki", "fast", "-p", "default", "-p", "gaining")
+    backup(server, "run", "wiki")
+    disk = {"type": "disk", "pool": "fast", "source": "wiki-data", "path": "/again"}
+    server.put("/1.0/profiles/gaining", {"devices": {"again": disk}})
+
+    backup(server, "restore", "wiki", "--name", "draft", "--target", "m1")
+
+    server.lxc("start", "draft")
+    assert shell(server, "draft", "echo copy > /again/note && cat /data/note") == "copy"
+    assert "note" not in shell(server, "wiki", "ls /data").split()
+    copied = server.get("/1.0/instances/draft")["devices"]["data"]["source"]
+    server.put("/1.0/profiles/gaining", {})
+    remove(server, "wiki draft", f"wiki-data {copied}")
+
+
+@pytest.mark.release
 def test_rollback_deletes_a_new_volume_that_a_profile_names(cluster: Cluster) -> None:
     server = cluster[1]
     disk = {"type": "disk", "pool": "fast", "source": "common", "path": "/data"}
