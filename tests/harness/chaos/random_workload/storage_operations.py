@@ -216,7 +216,7 @@ def trash_restore(model: Model, trashed: Item, name: str) -> Operation:
         is_copy = name != item.name or model.original(item) is not None
         restored = replace(item.as_copy() if is_copy else item, name=name, is_trashed=False, entry="")
         if any(other.member != item.member for other in model.stack(item.project, item.stack)):
-            restored.stack = ""  # The stack has moved since the deletion, and the trash has not.
+            restored.stack = ""  # The stack has moved, but the trash entry is still on the old member.
         model.add(restored)
 
     def effect(model: Model, volumes: Sequence[Item], is_whole: bool) -> None:
