@@ -12,7 +12,7 @@ from typing import Literal
 import msgspec
 
 from lxdnode.drivers.config import is_true
-from lxdnode.drivers.devices.disk import renamed_source
+from lxdnode.drivers.devices.disk import attaches_volume, renamed_source, volume_name
 from lxdnode.drivers.network import dns_aliases
 from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.snapshot_keys import is_never
@@ -325,6 +325,39 @@ def kept_protection(config: Mapping[str, str]) -> list[str]:
     return [f"The copy keeps {' and '.join(kept)}, like its original"] if kept else []
 
 
+def harmless_disks(
+    devices: Devices, saved: Devices, writable: Collection[tuple[str, str]], *, is_in_stack: bool
+) -> tuple[Devices, list[str]]:
+    """Return the disks that a restored copy must override to keep off live data, and a warning for each change.
+
+    A volume that a profile has gained since the backup is left out. Rejected: attaching that volume read-only, which
+    would tie the copy to the original in every move and failover.
+
+    Args:
+        devices: The copy's devices together with those that its profiles have now. `saved` has those of the backup.
+        writable: The volumes to which the copy may write, as (pool name, volume name).
+        is_in_stack: The original belongs to a stack, so the copy gets the paths of the host read-only.
+    """
+    changed: Devices = {}
+    warnings = []
+    for name, present in devices.items():
+        device = present
+        original = saved.get(name, {})
+        is_gained = attaches_volume(device) and device != original and not is_true(device.get("readonly"))
+        if is_gained and (device["pool"], volume_name(device)) not in writable:
+            warnings.append(
+                f"Volume {device['pool']}/{volume_name(device)} is left out, because a profile has attached it since "
+                "the backup, and the copy must not write to it"
+            )
+            device = original if original.get("type") == "disk" else {"type": "none"}
+        if is_in_stack and device["type"] == "disk" and (harmless := identity.isolated_device(device)) != device:
+            warnings.append(f"{device['source']} is mounted read-only, because the original writes to it")
+            device = harmless
+        if device != present:
+            changed[name] = device
+    return changed, warnings
+
+
 def check_overwritable(existing: Existing, options: RestoreOptions) -> None:
     """Raise Invalid unless a restore may write into an existing volume."""
     remedy = f"To overwrite it anyway, add --overwrite-volume {quote_word(existing.label)}"
@@ -600,6 +633,9 @@ class Planner:
     def _instance(self, saved: SavedInstance, volumes: Sequence[PlannedVolume], warnings: list[str]) -> PlannedInstance:
         spec = self._spec(saved, volumes)
         warnings = [*warnings]
+        if self._options.is_copy and not self._options.keep_addresses:
+            spec, losses = self._apart_from_live_data(spec, saved, volumes)
+            warnings += losses
         if self._copies_stack:
             networks = {name: network.name for name, network in self._networks.items()}
             spec, losses = stack_copy.isolated(spec, self._devices(spec), saved, self._stack_for(saved), networks)
@@ -610,6 +646,21 @@ class Planner:
             return PlannedInstance(saved, spec, present.id, True, [*self._losses(present, spec), *warnings], starts)
         notes = kept_protection(spec.config) if self._options.is_copy else []
         return PlannedInstance(saved, spec, str(uuid.uuid4()), warnings=warnings, starts=starts, notes=notes)
+
+    def _apart_from_live_data(
+        self, spec: InstanceSpec, saved: SavedInstance, volumes: Sequence[PlannedVolume]
+    ) -> tuple[InstanceSpec, list[str]]:
+        """Return the specification of a copy that cannot write to live data, and a warning for each changed disk."""
+        is_in_stack = bool(saved.stack) or self._copies_stack
+        writable = [volume for volume in volumes if not (is_in_stack and self._is_live(volume))]
+        places = {(volume.pool, volume.record.name) for volume in writable}
+        changed, warnings = harmless_disks(self._devices(spec), saved.expanded_devices, places, is_in_stack=is_in_stack)
+        return replace(spec, devices={**spec.devices, **changed}), warnings
+
+    def _is_live(self, volume: PlannedVolume) -> bool:
+        """Return whether a copy attaches its original's volume, which a restore or a move may have given a new ID."""
+        is_shared = self._options.keep_volumes and bool(volume.others)
+        return volume.fate == "attach" and (volume.id == volume.saved.id or is_shared)
 
     def _losses(self, present: Expanded, spec: InstanceSpec) -> list[str]:
         """Describe the volumes and the snapshot schedule that an instance loses with the saved configuration."""
@@ -750,8 +801,7 @@ class Planner:
             for name, disk in saved.disks_of(volume.saved).items():
                 if present.get(name) != (volume.pool, volume.record.name):
                     devices[name] = _attaching(disk, volume)
-                is_original = volume.fate == "attach" and volume.id == volume.saved.id
-                if is_original and saved.stack and not options.keep_addresses:
+                if self._is_live(volume) and saved.stack and not options.keep_addresses:
                     devices |= identity.with_read_only_volumes({name: devices.get(name, disk)})
         return replace(spec, devices=devices)
 

@@ -50,7 +50,8 @@ def isolated(
     """Return the specification of an instance in the copy of a stack, and a warning for each thing that it loses.
 
     Args:
-        spec: The instance as a single copy, which has nothing that identifies the original.
+        spec: The instance as a single copy, which has nothing that identifies the original, and no disk through which
+            it could write to the original's data.
         devices: Its devices together with those of its profiles.
         stack: The name of its new stack, or "".
         networks: The names of the copy's overlays, by the names of the saved ones.
@@ -71,9 +72,6 @@ def isolated(
             own[name] = harmless
             what = f"on {device['network']}" if "network" in device else device.get("listen") or device["type"]
             warnings.append(f'The device "{name}" ({what}) is left out, so that the copy cannot disturb the original')
-        elif harmless != device:
-            own[name] = harmless
-            warnings.append(f"{device['source']} is mounted read-only, because the original writes to it")
     return replace(spec, config=config, devices=own, overlay_addresses=addresses), warnings
 
 

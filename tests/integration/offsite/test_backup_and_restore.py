@@ -917,16 +917,21 @@ def test_copy_writes_to_its_own_volume_through_a_disk_that_a_profile_has_gained(
     launch(server, "wiki", "fast", "-p", "default", "-p", "gaining")
     backup(server, "run", "wiki")
     disk = {"type": "disk", "pool": "fast", "source": "wiki-data", "path": "/again"}
-    server.put("/1.0/profiles/gaining", {"devices": {"again": disk}})
+    server.lxc("storage", "volume", "create", "fast", "wiki-logs", "--target", "m1")
+    logs = disk | {"source": "wiki-logs", "path": "/logs"}
+    server.put("/1.0/profiles/gaining", {"devices": {"again": disk, "logs": logs}})
 
-    backup(server, "restore", "wiki", "--name", "draft", "--target", "m1")
+    assert "fast/wiki-logs is left out" in backup(server, "restore", "wiki", "--name", "draft", "--target", "m1")
 
     server.lxc("start", "draft")
     assert shell(server, "draft", "echo copy > /again/note && cat /data/note") == "copy"
-    assert "note" not in shell(server, "wiki", "ls /data").split()
+    shell(server, "draft", "mkdir -p /logs && touch /logs/note")
+    assert "note" not in shell(server, "wiki", "ls /data /logs").split()
+    server.lxc("config", "device", "remove", "draft", "logs")
+    assert shell(server, "draft", "touch /logs/shared") == "" and shell(server, "wiki", "ls /logs") == "shared"
     copied = server.get("/1.0/instances/draft")["devices"]["data"]["source"]
     server.put("/1.0/profiles/gaining", {})
-    remove(server, "wiki draft", f"wiki-data {copied}")
+    remove(server, "wiki draft", f"wiki-data wiki-logs {copied}")
 
 
 @pytest.mark.release

@@ -410,3 +410,48 @@ def test_protected_stack_returns_on_a_single_new_server(
         new.lxc("stop", "--force", "--all")
     finally:
         site.stop()
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("arguments", "copy"),
+    [
+        (["mill", "--name=copy"], "copy-db"),
+        (["mill-db", "--name=copy"], "copy"),
+        (["mill-db", "--name=copy", "--keep-volumes"], "copy"),
+    ],
+    ids=["stack", "service", "keep-volumes"],
+)
+def test_copy_cannot_write_to_the_data_of_the_live_stack(
+    cluster: Cluster, tmp_path: Path, arguments: list[str], copy: str
+) -> None:
+    """Since the backup, the stack has come back with a new volume, and its profile has gained another volume."""
+    api = cluster[1]
+    tmp_path.chmod(0o777)
+    rows = {"type": "disk", "pool": "default", "source": "mill_rows", "path": "/rows"}
+    host = {"type": "disk", "source": str(tmp_path), "path": "/host"}
+    api.lxc("storage", "volume", "create", "default", "mill_rows", "--target=m1")
+    api.post("/1.0/profiles", {"name": "mill", "devices": {"rows": rows}})
+    api.lxc("init", "bb", "mill-db", "-pdefault", "-pmill", "-cstack.name=mill", "--target=m1")
+    api.patch("/1.0/instances/mill-db", {"devices": {"host": host}})
+    backup(api, "run", "mill")
+    api.lxc("delete", "mill-db")
+    api.put("/1.0/profiles/mill", {})
+    api.lxc("storage", "volume", "delete", "default", "mill_rows")
+    backup(api, "restore", "mill", "--target=m1")
+    api.lxc("storage", "volume", "create", "default", "mill_logs", "--target=m1")
+    api.put("/1.0/profiles/mill", {"devices": {"logs": rows | {"source": "mill_logs", "path": "/logs"}}})
+    api.lxc("start", "mill-db")
+
+    plan = backup(cluster[2], "restore", *arguments, "--target=m1")
+
+    api.lxc("start", copy)
+    run_in(api, copy, "for directory in /rows /logs /host; do touch $directory/copy || true; done")
+    live = run_in(api, "mill-db", "for directory in /rows /logs /host; do touch $directory/live; ls $directory; done")
+    api.lxc("delete", "--force", copy, "mill-db")
+    api.lxc("profile", "delete", "mill")
+    for volume in api.get("/1.0/storage-pools/default/volumes/custom?recursion=1"):
+        if volume["name"].startswith(("mill_", "copy")):
+            api.lxc("storage", "volume", "delete", "default", volume["name"])
+    assert live.split() == ["live"] * 3
+    assert "default/mill_logs" in plan and f"{tmp_path} is mounted read-only" in plan

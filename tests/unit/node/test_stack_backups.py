@@ -18,7 +18,7 @@ from lxdnode.node.offsite_backups.manifest import (
     SavedVolume,
 )
 from lxdnode.node.offsite_backups.recovery_plan import Planner
-from lxdnode.node.offsite_backups.restore_plan import kept_protection
+from lxdnode.node.offsite_backups.restore_plan import harmless_disks, kept_protection
 from lxdnode.node.records.instances import Devices
 from lxdnode.node.records.offsite_backups import TARGETS, Backup, InstanceRef, Series, Target, VolumeRef, listings
 from lxdnode.node.records.storage import Volume
@@ -118,7 +118,6 @@ TMPFS = {"type": "disk", "source": "tmpfs:", "path": "/tmp"}
         ({"type": "nic", "nictype": "macvlan", "parent": "eth0"}, NONE, True),
         ({"type": "proxy", "listen": "tcp:0.0.0.0:80", "connect": "tcp:127.0.0.1:80"}, NONE, True),
         ({"type": "unix-block", "source": "/dev/sdb"}, NONE, True),
-        (HOST_PATH, HOST_PATH | {"readonly": "true"}, True),
         (TMPFS, TMPFS, False),
     ],
 )
@@ -128,6 +127,36 @@ def test_copy_shares_no_device(device: dict[str, str], expected: dict[str, str],
     spec, warnings = stack_copy.isolated(single, devices, saved_instance("shop-db", devices), "trial", {"own": "new"})
     assert (spec.devices["dev"], bool(warnings), spec.config["stack.name"]) == (expected, is_reported, "trial")
     assert spec.overlay_addresses == ({"dev": ["10.0.0.2"]} if expected.get("network") else {})
+
+
+READ_ONLY = {"readonly": "true"}
+LIVE = {"type": "disk", "pool": "p", "source": "live", "path": "/data"}
+OWN = LIVE | {"source": "own/directory"}
+ISO = {"type": "disk", "pool": "p", "source": "installer"}
+
+
+@pytest.mark.parametrize(
+    ("saved", "present", "is_in_stack", "expected"),
+    [
+        (None, LIVE, False, NONE),
+        (None, LIVE, True, NONE),
+        (None, LIVE | READ_ONLY, True, None),
+        (None, OWN, True, None),
+        (None, OWN | {"pool": "other"}, False, NONE),
+        (LIVE | READ_ONLY, LIVE, False, LIVE | READ_ONLY),
+        (ISO, ISO, True, None),
+        (HOST_PATH, HOST_PATH, False, None),
+        (HOST_PATH, HOST_PATH, True, HOST_PATH | READ_ONLY),
+        (HOST_PATH, LIVE, True, HOST_PATH | READ_ONLY),
+        (TMPFS, TMPFS, True, None),
+    ],
+)
+def test_copy_has_no_disk_through_which_it_writes_to_live_data(
+    saved: dict[str, str] | None, present: dict[str, str], is_in_stack: bool, expected: dict[str, str] | None
+) -> None:
+    before = {"dev": saved} if saved else {}
+    changed, warnings = harmless_disks({"dev": present}, before, [("p", "own")], is_in_stack=is_in_stack)
+    assert (changed.get("dev"), bool(warnings)) == (expected, expected is not None)
 
 
 @pytest.mark.parametrize(
