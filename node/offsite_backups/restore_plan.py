@@ -260,21 +260,29 @@ class Plan:
 def _network_changes(plan: NetworkPlan) -> list[RestoreChange]:
     project = plan.project
     renumbered = ["The network gets the subnet back that it had at the time of the backup"]
-    new = [saved.record.listen_address for saved in plan.addresses if saved.record.listen_address not in plan.existing]
     return [
         *(RestoreChange("create", "network-acl", project, record.name) for record in plan.acls),
         *(RestoreChange("create", "network", project, network.name) for network in plan.created),
         *(RestoreChange("overwrite", "network", project, other.name, warnings=renumbered) for other in plan.renumbered),
-        *(RestoreChange("create", "address", project, address) for address in new),
-        *(
-            RestoreChange("attach", "address", project, address, warnings=plan.misdirected.get(address, []))
-            for address in dict.fromkeys([*plan.existing, *plan.misdirected])
-        ),
-        *(
-            RestoreChange("skip", "address", project, address, warnings=[reason])
-            for address, reason in plan.unavailable.items()
-        ),
+        *_address_changes(plan),
     ]
+
+
+def _address_changes(plan: NetworkPlan) -> list[RestoreChange]:
+    """Describe each fixed address once. An address about which the plan only warns stays as it is."""
+    restored = [saved.record.listen_address for saved in plan.addresses]
+    changes = []
+    for address in dict.fromkeys([*restored, *plan.existing, *plan.misdirected, *plan.unavailable]):
+        warnings = plan.misdirected.get(address, [])
+        if address in plan.unavailable:
+            warnings = [plan.unavailable[address], *warnings]
+        change = RestoreChange("skip", "address", plan.project, address, warnings=warnings)
+        if address in plan.existing:
+            change = msgspec.structs.replace(change, action="attach")
+        elif address in restored:
+            change = msgspec.structs.replace(change, action="create")
+        changes.append(change)
+    return changes
 
 
 def with_stack_warning(changes: Sequence[RestoreChange], options: RestoreOptions) -> list[RestoreChange]:

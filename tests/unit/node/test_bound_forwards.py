@@ -18,6 +18,7 @@ from lxdnode.node.networks.external import db as external_db
 from lxdnode.node.networks.external.status import Candidates
 from lxdnode.node.offsite_backups import stack_networks
 from lxdnode.node.offsite_backups.manifest import Manifest, SavedForward
+from lxdnode.node.offsite_backups.restore_plan import Plan
 from lxdnode.node.offsite_backups.stack_networks import NetworkPlan
 from lxdnode.node.records.external_addresses import HOLDINGS, REACH, Reach, fixed_addresses, holding_of
 from lxdnode.node.records.instances import STATUS, expand
@@ -178,7 +179,8 @@ def test_restore_of_a_stack_warns_of_an_address_that_has_passed_to_another_netwo
     manifest = Manifest(forwards=[SavedForward("former", Forward(listen_address=ADDRESS, ports=[SQL]))])
     planned = stack_networks.with_ports_of_stack(site.view, NetworkPlan(), manifest, {"db": "db"}, ["db"], [])
     warning = "Port 5432/tcp still leads to another network, and not to db as in the backup"
-    assert planned.misdirected == {ADDRESS: [warning]}
+    [change] = Plan([], networks=planned).changes("", keeps_snapshot=False)
+    assert (change.action, change.name, change.warnings) == ("skip", ADDRESS, [warning])
 
 
 def add_members(tx: Tx) -> None:
