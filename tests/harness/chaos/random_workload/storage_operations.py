@@ -10,7 +10,16 @@ from typing import Any
 
 from tests.harness.chaos.random_workload.generator import MOST, Builder, Generator, other, request
 from tests.harness.chaos.random_workload.instance_operations import configure
-from tests.harness.chaos.random_workload.model import POOLS, PROJECTS, SCHEDULED, Item, Model, need, nothing
+from tests.harness.chaos.random_workload.model import (
+    POOLS,
+    PROFILE_DISK,
+    PROJECTS,
+    SCHEDULED,
+    Item,
+    Model,
+    need,
+    nothing,
+)
 from tests.harness.chaos.random_workload.observer import BLOCK_SIZE, volume_path
 from tests.harness.chaos.random_workload.operation import Operation
 from tests.harness.chaos.random_workload.site import OFTEN, SIZE, call, collection, url
@@ -243,7 +252,9 @@ def trash_restore(model: Model, trashed: Item, name: str) -> Operation:
     beside = ("volume", trashed.project, trashed.member)
     # A simultaneous request may put a further volume into the trash first.
     near = [item for item in model.items if (item.kind, item.project, item.member) == beside]
-    choices = [chosen for size in range(len(trashed.disks) + 1) for chosen in itertools.combinations(near, size)]
+    # The volume that the profile attached at the time of the deletion returns too, even if the profile has lost it.
+    most = len({*trashed.disks, PROFILE_DISK} if trashed.has_profile else trashed.disks)
+    choices = [chosen for size in range(most + 1) for chosen in itertools.combinations(near, size)]
     operation = Operation(
         f"undelete {trashed.label} as {name}",
         run,
