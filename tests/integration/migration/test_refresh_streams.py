@@ -122,6 +122,7 @@ def test_copy_equals_its_source_whatever_has_happened_to_either(pair: Pair) -> N
 
 
 @pytest.mark.release
+@pytest.mark.lab_cases()  # Only btrfs has the flag.
 @pytest.mark.parametrize("way", ["pool", "member"])
 def test_rejected_streams_are_replaced_by_rsync(pair: Pair) -> None:
     """btrfs cannot clone between two files of which only one has `chattr +C`, and streams lose that flag."""
