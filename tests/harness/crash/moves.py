@@ -69,8 +69,12 @@ class MoveFixture:
         for _ in range(4):
             self._move()
             self._use()
+            within(30, "the daemon has written backup.yaml in the background", self._has_recovery_file)
             for member in self.cluster.members:
                 self._scenes[member.name, member is self._holder()] = self._look(member)
+
+    def _has_recovery_file(self) -> bool:
+        return any(line.endswith("/c1/backup.yaml") for line in self._capture(self._holder()))
 
     def _create(self) -> None:
         devices = {"root": {"type": "disk", "path": "/", "pool": "default"}}
@@ -147,6 +151,10 @@ class MoveFixture:
         return True
 
     def _look(self, member: Daemon) -> StateSnapshot:
+        """Return the part of a member's state that is compared."""
+        return self._capture(member)
+
+    def _capture(self, member: Daemon) -> StateSnapshot:
         return capture_disk_state(member, self._keepers[self.cluster.members.index(member)].pid)
 
 
@@ -179,7 +187,7 @@ class RunningMoveFixture(MoveFixture):
 
     def _look(self, member: Daemon) -> StateSnapshot:
         """Leave out what is written in the background."""
-        lines = super()._look(member).elements()
+        lines = self._capture(member).elements()
         ignored = ("backup.yaml", "custom-metadata")
         return StateSnapshot(line for line in lines if not any(part in line for part in ignored))
 
