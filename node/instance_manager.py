@@ -95,6 +95,7 @@ class InstanceManager:
         self.move_target = MoveTarget(node, storage, self.lifecycle, self._move_recovery, self._maas)
         self.combined_moves = CombinedMoves(node, self.lifecycle, self.move_source)
         self.evacuations = Evacuations(node, EvacuationSteps(node, self.lifecycle, self.move_source, self.reports))
+        self._move_recovery.on_arrival = self.evacuations.watch_arrival
         self.undelete = Undelete(node, storage, self.lifecycle, self._maas)
         self.refreshes = Refreshes(node, storage, self.lifecycle, self.reports)
         self.remote_copies = RemoteCopies(node, storage, self.lifecycle, self.refreshes, self.reports)

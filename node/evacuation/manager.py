@@ -42,6 +42,7 @@ from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)
 _FINISH_MOVE = JobKind("start the moved", INSTANCES.name)
+_START_ARRIVAL = JobKind("start the received", INSTANCES.name)
 _LOCK = "evacuation"
 _STALL = 8.0
 """Seconds for which a member may be silent before a step that needs it fails."""
@@ -172,6 +173,36 @@ class Evacuations:
                 ]
                 await self._restart(job, due)
         self._unstarted.discard(id)
+
+    def watch_arrival(self, id: str) -> None:
+        """Start an instance that has moved here, should the member that has stopped it fail before it asks for that."""
+        self._node.jobs.request(_START_ARRIVAL, id, self._start_arrival, _STALL)
+
+    async def _start_arrival(self, id: str) -> float | None:
+        """Return the seconds until the next check, because heartbeats cause no event, or None if nothing is due."""
+        with suppress(NotFound):
+            if not self._awaits_other_member(instance := self._get(id)):
+                return None
+            with suppress(Unavailable):
+                await self._check_reachable(instance.status.stopped_for)
+                return _STALL
+            async with self._turn(id):
+                group = groups.of(self._node.store.view(), self._get(id))
+                due = [instance.id for instance in group if self._awaits_other_member(instance)]
+                if not self._node.shutdown.is_set():
+                    await self._start(Job(f"member:{self._node.member}", lambda _text: None), due)
+        return None
+
+    def _awaits_other_member(self, instance: Expanded) -> bool:
+        """Return whether another member has stopped a local instance for a move, and has yet to start it."""
+        view = self._node.store.view()
+        member = self._node.member
+        other = instance.status.stopped_for
+        is_settled_here = (instance.record.member, instance.record.phase) == (member, "created")
+        # An evacuation that leaves an instance stopped records no origin. An administrator may have moved it since.
+        is_left_stopped = settings_of(view, other).evacuated and not db.origin_of(instance)
+        is_due = other not in (0, member) and not is_left_stopped
+        return is_due and is_settled_here and not settings_of(view, member).evacuated
 
     async def _restart(self, job: Job, ids: Sequence[str]) -> None:
         for id in ids:

@@ -64,6 +64,8 @@ class MoveRecovery:
         self._root_volumes = instances.root_volumes
         self.first_pass_received: dict[str, str] = {}
         """Maps instance ID to the move operation whose first pass this daemon process received."""
+        self.on_arrival: Callable[[str], None] = lambda _id: None
+        """Called with the ID of each instance whose move to this member has committed."""
 
     async def recover(self) -> None:
         """Finalize moves that a daemon crash interrupted. Undecided moves are retried in the background."""
@@ -133,6 +135,7 @@ class MoveRecovery:
             if intent.side == "receive":
                 for volume in intent.replicated:
                     await self.replicator.arrived(volume)
+                self.on_arrival(id)
             await self._instances.runner.resume_after_move(id)
         await self.clear_intent(id)
 

@@ -195,6 +195,7 @@ class MoveTarget:
     async def _conclude(self, moved: Expanded, request: HandoverRequest) -> None:
         """Finish a committed move. `moved` has the name from before it, which MAAS still knows the instance by."""
         for arrived in (moved, *(expand(self._node.store.view(), id) for id in request.companions)):
+            self._recovery.on_arrival(arrived.id)
             await self._recovery.clear_intent(arrived.id)
             self._maas.schedule_sync(arrived)
 

@@ -661,6 +661,27 @@ def test_group_stays_together_if_a_daemon_is_killed(
 
 
 @pytest.mark.release
+@pytest.mark.parametrize("config", [{}, PROTECTED], ids=["unprotected", "protected"])
+def test_target_starts_the_group_if_the_source_stays_dead_after_the_commit(
+    cluster: Cluster, api: Daemon, config: dict[str, str]
+) -> None:
+    group = SharedVolume(api, "bb", "default", {"boot.autostart": "false"})
+    for name in ("back", "front"):
+        api.patch(f"/1.0/instances/{name}", {"config": config})
+    failover.wait_for_voters(cluster)
+    with at(cluster[2], "arrived") as flag:
+        start_operation(cluster[1], "/1.0/instances/back?target=m2", MOVE | {"with_group": True})
+        within(60, "the move has committed", flag.read_text)
+        cluster[1].kill()
+    try:
+        assert group.check(boots=2) == "m2"
+    finally:
+        cluster[1].start().wait_ready()
+    failover.wait_for_voters(cluster)
+    assert group.check(boots=2) == "m2"
+
+
+@pytest.mark.release
 def test_group_fails_over_from_one_moment_and_its_diverged_data_is_kept_whole(cluster: Cluster, api: Daemon) -> None:
     def write(text: str) -> None:
         group.write("back", "/shared/note", text)
