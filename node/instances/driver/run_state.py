@@ -43,6 +43,7 @@ class Event(Enum):
     CLAIM = auto()
     RELEASE = auto()
     REQUEST_STOP = auto()
+    STOP_FOR_GOOD = auto()
     DISMISS = auto()
     HOLD = auto()
     ARRIVE = auto()
@@ -68,6 +69,7 @@ _TRANSITIONS = {
 }
 """Any other event leaves the phase as it is."""
 _PAUSES = {Event.PAUSE: True, Event.HOLD: True, Event.UNPAUSE: False, Event.ARRIVE: False}
+_STOPS_FOR_GOOD = {Event.STOP_FOR_GOOD: True, Event.RELEASE: False}
 
 
 @dataclass(frozen=True)
@@ -77,11 +79,13 @@ class RunState:
     Attributes:
         is_paused: The daemon itself may have frozen the instance, for a copy or a move. To clients, the instance is
             still running.
+        stops_for_good: A client's stop is waiting for the exit, so the instance is not meant to start again.
         exit: How the instance has ended, or None while it runs.
     """
 
     phase: Phase = Phase.RUNNING
     is_paused: bool = False
+    stops_for_good: bool = False
     exit: Exit | None = None
 
     def after(self, event: Event | Exit) -> "RunState":
@@ -89,7 +93,9 @@ class RunState:
         if isinstance(event, Exit):
             return replace(self, exit=event)
         phase = _TRANSITIONS.get((self.phase, event), self.phase)
-        return replace(self, phase=phase, is_paused=_PAUSES.get(event, self.is_paused))
+        is_paused = _PAUSES.get(event, self.is_paused)
+        stops_for_good = _STOPS_FOR_GOOD.get(event, self.stops_for_good)
+        return replace(self, phase=phase, is_paused=is_paused, stops_for_good=stops_for_good)
 
     @property
     def is_claimed(self) -> bool:

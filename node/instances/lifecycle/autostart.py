@@ -169,8 +169,8 @@ class Autostart:
     async def stop_all(self, on_stopped: Callable[[str], None]) -> None:
         """Stop all instances on this member in priority order, for host shutdown.
 
-        Instances that were not frozen start again with the daemon. An instance without a database record keeps
-        running, unless the whole database is older than the host's state.
+        Instances start again with the daemon, unless they were frozen or a client stops them meanwhile. An instance
+        without a database record keeps running, unless the whole database is older than the host's state.
 
         Args:
             on_stopped: Called with the ID of each instance as soon as its stop is recorded.
@@ -224,6 +224,8 @@ class Autostart:
         lifecycle.runner.transition(live, Event.CLAIM)
         power = "FROZEN" if live.is_frozen else "RUNNING"
         event = await lifecycle.shut_down_or_kill(instance.id, live, shutdown_timeout(instance))
+        if live.run_state.stops_for_good:  # This holds no lock, so a client's stop can run beside it.
+            power = "STOPPED"
         await self._reports.report(instance.id, STOPPED, event, power=power)
 
 

@@ -514,6 +514,8 @@ class Lifecycle:
             NodeError: The clean shutdown timed out. The instance keeps running.
         """
         with self.runner.claimed(live):
+            if not restarting:
+                self.runner.transition(live, Event.STOP_FOR_GOOD)
             if force:
                 await live.running.kill()
             else:

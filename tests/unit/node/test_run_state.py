@@ -58,6 +58,7 @@ async def test_restart_that_times_out_is_no_request_to_stay_stopped(
     with pytest.raises(NodeError, match="deadline exceeded"):
         await lifecycle._stop_running("id", live, 30, force=False, restarting=restarting)
     assert live.run_state.phase is phase
+    assert not live.run_state.stops_for_good
 
 
 def test_only_the_runner_changes_the_run_state() -> None:
