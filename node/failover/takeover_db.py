@@ -42,6 +42,7 @@ from lxdnode.node.records.failover import (
     Takeover,
     VolumeRef,
     by_volume,
+    handed_over_with,
     pending_handover,
     remove_from_takeovers,
     replicas_of,
@@ -183,6 +184,21 @@ def _final_replica_time(view: View, instance: Expanded, release: db.Release | No
     return lease.final_replicas.get(instance.id, 0.0) if lease else 0.0
 
 
+def _check_released_together(tx: Tx, id: str) -> None:
+    """Raise NodeError if an instance of a requested failover has since joined instances that are not a part of it.
+
+    That instance must stay, so the others would otherwise move although their command fails.
+    """
+    handover = pending_handover(tx, id)
+    requested = handed_over_with(tx.peek, handover) if handover else []
+    for instance in (expand(tx, other) for other in requested):
+        if any(other.id not in requested for other in groups.of(tx, instance)):
+            raise NodeError(
+                f'Instance "{instance.name}" now moves together with other instances than when the failover was '
+                "requested. Repeat the command"
+            )
+
+
 def take_over(
     tx: Tx,
     id: str,
@@ -210,6 +226,8 @@ def take_over(
         NodeError: The instance's member is back, or an instance cannot be taken over.
     """
     group = groups.of(tx, expand(tx, id))
+    if release:
+        _check_released_together(tx, id)
     reasons = {instance.id: _takeover_reason(tx, instance.id, host.member, release) for instance in group}
     plan = _plan(tx, group, host.member, release)
     volumes = replica_db.volume_ids(tx, group)
