@@ -258,7 +258,12 @@ class Failover:
             jobs.request(_EXPIRE_REPLICA, id, self.planned_moves.expire)
 
     def _on_fenced(self, id: str) -> None:
+        """Start an instance unless a job already tries to. The lease repeats this call, which would end any backoff."""
         if self._jobs and not self._jobs.has(_START, id):
+            self._request_start(id)
+
+    def _request_start(self, id: str) -> None:
+        if self._jobs:
             is_due = partial(self._jobs.has, _START)
             self._jobs.request(_START, id, partial(self._takeovers.start, is_due=is_due))
 
@@ -290,8 +295,8 @@ class Failover:
         async with self._limiter:
             await self._takeovers.commit(id)
             taken = await self._takeovers.finish(id)
-        for instance in taken:
-            self._on_fenced(instance)
+        for instance in taken:  # A job that is still running may have found the instance not yet taken over.
+            self._request_start(instance)
 
     def _is_volume_replicated(self, id: str) -> bool:
         view = self._node.store.view()
