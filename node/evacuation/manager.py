@@ -441,9 +441,14 @@ class Evacuations:
             try:
                 with cancellation.shielded():
                     await self._relocate(job, ids, source, policy.MIGRATE, planned, former_name)
-                await self._start(job, ids)
             except (NodeError, DriverError) as second:
                 raise NodeError(f"{failure}. Moving back to {self._name(source)} failed too: {second}") from None
+            try:
+                await self._start(job, ids)
+            except (NodeError, DriverError) as second:
+                raise NodeError(
+                    f"{failure}. It is back on {self._name(source)}, but does not start there either: {second}"
+                ) from None
             raise NodeError(f"{failure}. It is running on {self._name(source)} again") from None
 
     async def _relocate(

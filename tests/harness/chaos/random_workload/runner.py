@@ -370,6 +370,8 @@ class Workload(ABC):
         possible = self._outcomes(group, disturbance)
         api = self._site.members[self._rotating_member]
         obstacle = ""
+        # A profile can give running containers with different ID maps one volume. Only one of them can then restart.
+        checks_power = not any("start there either: Idmaps of" in str(operation.error) for operation in group)
 
         def look() -> list[Model]:
             nonlocal obstacle
@@ -378,7 +380,7 @@ class Workload(ABC):
                 self._seen = observe(self._site, api)
             except (ApiError, OSError) as error:
                 obstacle = str(error)
-            return [] if obstacle else self._matching(possible)
+            return [] if obstacle else self._matching(possible, checks_power=checks_power)
 
         def look_twice() -> list[Model]:
             if look():
