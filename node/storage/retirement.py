@@ -13,6 +13,7 @@ from typing import NamedTuple
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.http.connection import ConnectionBroken
+from lxdnode.node.instances.name_reservations import instances_with_reservations
 from lxdnode.node.members.db import name_of
 from lxdnode.node.records.failover import VolumeRef, takeover_of
 from lxdnode.node.records.instances import INSTANCES, Instance
@@ -20,6 +21,7 @@ from lxdnode.node.records.storage import Volume, to_driver_volume
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db
 from lxdnode.node.storage.deletions import Retired
+from lxdnode.node.storage.name_reservations import volumes_with_reservations
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.store.tables import Tx, View
 
@@ -109,9 +111,12 @@ class Retirement:
                 await self._ask(holder, [original.volume for original in originals if original.member == holder])
         except Unavailable:
             raise
-        except NodeError:  # A volume that a user has just deleted or moved must not be reported as lost.
+        except NodeError:  # A volume that a user has just deleted, moved or renamed must not be reported as lost.
             await store.confirm()
-            if _originals(store.view(), ids) != originals:
+            view = store.view()
+            # A rename reserves the new name, and changes the volume on disk before its record.
+            being_renamed = {*instances_with_reservations(view), *volumes_with_reservations(view)}
+            if _originals(view, ids) != originals or not being_renamed.isdisjoint(ids):
                 raise Unavailable(
                     "The old copy of a volume is kept for now, because the volume has just moved again. Try again"
                 ) from None
