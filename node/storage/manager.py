@@ -1,10 +1,11 @@
 """The storage service of a member: its pools, the root volumes of its instances, and orphaned volumes."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from pathlib import Path
 
 import structlog
+import trio
 
 from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.errors import DriverError
@@ -52,6 +53,9 @@ from lxdnode.node.storage.volumes import Volumes
 from lxdnode.node.store.tables import Tx, View
 
 logger = structlog.get_logger(__name__)
+
+_VOLUME_LOCK_TIMEOUT = 10.0
+"""Seconds for which a start waits for a busy custom volume, before it uses the volume as it is."""
 
 
 class Storage(Pools):
@@ -416,7 +420,12 @@ class Storage(Pools):
             volumes_db.check_not_in_takeover(self._node.store.view(), disk.volume, disk.name)
             if self._node.locks.holder(disk.volume):  # A restore or a resize may have unmounted it on purpose.
                 continue
-            async with self._node.locks.hold_briefly(disk.volume, Rank.VOLUME):
+            async with AsyncExitStack() as held:
+                # The caller may hold other volumes, as the restore of a stack does, so this wait must have a limit.
+                with trio.move_on_after(_VOLUME_LOCK_TIMEOUT) as wait:
+                    await held.enter_async_context(self._node.locks.hold_briefly(disk.volume, Rank.VOLUME))
+                if wait.cancelled_caught:
+                    continue
                 pool, volume = volumes_db.locate(self._node.store.view(), disk.volume)
                 if volume.phase == "created":
                     await self.driver(pool).activate(to_driver_volume(volume))
