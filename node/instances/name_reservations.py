@@ -7,12 +7,12 @@ All names in this module are qualified names.
 
 from lxdnode.node.errors import AlreadyExists
 from lxdnode.node.projects import trash
-from lxdnode.node.records.instances import find_qualified
+from lxdnode.node.records.instances import RESERVED_NAME_BY_ID, find_qualified
 from lxdnode.node.records.projects import split_qualified
-from lxdnode.node.store.tables import NAMES, Tx, View, names_group
+from lxdnode.node.store.tables import Tx, View
 
-_ID_BY_RESERVED_NAME, _RESERVED_NAME_BY_ID = "promised-container", "waiting-container"
-"""Name indexes: from reserved name to instance ID, and from instance ID to reserved name."""
+_ID_BY_RESERVED_NAME = "promised-container"
+"""Name index from a reserved name to the instance's ID. `RESERVED_NAME_BY_ID` is the reverse."""
 
 
 def find_owner(view: View, name: str) -> str | None:
@@ -43,16 +43,11 @@ def reserve(tx: Tx, id: str, name: str) -> None:
     check_free(tx, name, id)
     release(tx, id)
     tx.register_name(_ID_BY_RESERVED_NAME, name, id)
-    tx.register_name(_RESERVED_NAME_BY_ID, id, name)
+    tx.register_name(RESERVED_NAME_BY_ID, id, name)
 
 
 def release(tx: Tx, id: str) -> None:
     """Free the new name that is reserved for an instance's rename or move, if there is one."""
-    if name := tx.find(_RESERVED_NAME_BY_ID, id):
+    if name := tx.find(RESERVED_NAME_BY_ID, id):
         tx.release_name(_ID_BY_RESERVED_NAME, name)
-        tx.release_name(_RESERVED_NAME_BY_ID, id)
-
-
-def instances_with_reservations(view: View) -> set[str]:
-    """Return the IDs of the instances that have a name reservation."""
-    return set(view.raw_records(NAMES.name, names_group(_RESERVED_NAME_BY_ID)))
+        tx.release_name(RESERVED_NAME_BY_ID, id)

@@ -21,7 +21,7 @@ from lxdnode.node.records.deletions import RecordedReason
 from lxdnode.node.records.networks import find_network, network_project
 from lxdnode.node.records.profiles import PROFILES, Profile
 from lxdnode.node.records.projects import qualify, split_qualified
-from lxdnode.node.store.tables import DEFAULT_PROJECT, Record, Table, View
+from lxdnode.node.store.tables import DEFAULT_PROJECT, NAMES, Record, Table, View, names_group
 from lxdnode.raft.fsm.state import Key, State
 from lxdnode.raft.node import RaftNode
 
@@ -389,6 +389,15 @@ def update_error(view: View, id: str, instance: Instance) -> str:
     """Return why a container's last image update has failed, or "" if it has not or the image has changed since."""
     state = view.get(UPDATES, id)
     return state.error if state and state.kept == instance.config.get("image.oci.digest", "") else ""
+
+
+RESERVED_NAME_BY_ID = "waiting-container"
+"""Name index from an instance's ID to the new name that a rename or move has reserved for it."""
+
+
+def instances_with_reservations(view: View) -> set[str]:
+    """Return the IDs of the instances that have a name reservation."""
+    return set(view.raw_records(NAMES.name, names_group(RESERVED_NAME_BY_ID)))
 
 
 def find_qualified(view: View, qualified_name: str) -> str | None:

@@ -13,10 +13,9 @@ from typing import NamedTuple
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.http.connection import ConnectionBroken
-from lxdnode.node.instances.name_reservations import instances_with_reservations
 from lxdnode.node.members.db import name_of
 from lxdnode.node.records.failover import VolumeRef, takeover_of
-from lxdnode.node.records.instances import INSTANCES, Instance
+from lxdnode.node.records.instances import INSTANCES, Instance, instances_with_reservations
 from lxdnode.node.records.storage import Volume, to_driver_volume
 from lxdnode.node.state import Node
 from lxdnode.node.storage import volumes_db

@@ -19,7 +19,7 @@ from lxdnode.node.instances.intents import VOLUMES, check_name_unused
 from lxdnode.node.instances.running.runner import Runner
 from lxdnode.node.instances.volumes.root_volume import RootVolumes
 from lxdnode.node.machinery.local_state import log_recovery_errors
-from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, Expanded, expand
+from lxdnode.node.records.instances import INSTANCES, SNAPSHOTS, Expanded, expand, instances_with_reservations
 from lxdnode.node.records.projects import qualify
 from lxdnode.node.state import Node
 from lxdnode.node.store.tables import Tx
@@ -101,9 +101,7 @@ class Renames:
 
     async def recover(self) -> None:
         """Release name reservations left by a previous daemon process, once their volumes have been recovered."""
-        for id in name_reservations.instances_with_reservations(self._node.store.view()) - {
-            *self._node.local_state.names(VOLUMES)
-        }:
+        for id in instances_with_reservations(self._node.store.view()) - {*self._node.local_state.names(VOLUMES)}:
             with log_recovery_errors(instance=id):
                 await self._node.deletion_retries.run_or_enqueue(self._release, id)
 
