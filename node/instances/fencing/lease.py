@@ -182,6 +182,8 @@ class LeaseHolder:
         """Kill one protected instance, and any start of it that is in progress. Raises DriverError or OSError."""
         grace = _KILL_GRACE + await self._start_fence()
         self.fence.kill(instance.id, self._cgroup_of(instance))
+        if instance.id not in self.listed():  # It has lost its protection meanwhile, and the lease may have ended.
+            self._wake.set()
         # Processes that wait for a failed disk cannot exit. As after a lease, they get the fence's time.
         with trio.move_on_after(grace):
             if instance.id in self._starting:
@@ -372,7 +374,8 @@ class LeaseHolder:
         await self._transact(
             partial(_delete, member=self._node.member), "record that this member runs no protected instances"
         )
-        self.fence.stop()
+        if not self.fence.fenced():  # Otherwise `kill` has just been called, and that instance must start again.
+            self.fence.stop()
 
     async def _transact(self, func: Callable[[Tx], None], request: str) -> None:
         await self._node.store.transact(func, requestor=f"member:{self._node.member}", request=request)
