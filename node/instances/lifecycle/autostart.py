@@ -119,7 +119,7 @@ class Autostart:
 
         An operation that stops an instance and restarts it afterwards must call this, instead of looking for the
         instance's processes. An instance that should run has no processes before its autostart, between a crash and its
-        restart, and while it is fenced.
+        restart, while it is fenced, and once the shutdown of its host has stopped it.
         """
         view = self._node.store.view()
         instance = self._reports.expand_with_pending(id)
@@ -132,6 +132,7 @@ class Autostart:
         if failure := self._reports.failure(id):
             return failure.restarted_by == self._node.member
         is_awaited = bool(instance.status.stopped_for) or failover_policy.is_protected(view, id)
+        is_awaited = is_awaited or (self._node.shutdown.is_set() and should_autostart(instance))
         return is_awaited and failover_policy.should_run(instance)
 
     async def report_unstarted(self) -> None:
