@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import partial
 
 import structlog
+import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import fsutil
@@ -47,6 +48,8 @@ from lxdnode.node.storage.pools import apply_size
 from lxdnode.node.store.tables import Tx
 
 logger = structlog.get_logger(__name__)
+_CLEANUP_TIMEOUT = 10.0
+"""Seconds that a forced failover spends on the cleanup after an aborted move."""
 _LOCAL_STARTS = 3
 """Failed starts after a takeover from which on another member is tried."""
 
@@ -153,14 +156,26 @@ class Takeovers:
             await self._check_promotable(id)
             if not pending.accepts_loss:
                 self._check_interfaces(id)
-                # The last replication waits for the cleanup after an aborted move, which needs the locks held here.
-                view = self._node.store.view()
-                await self._moves.finish_moves(replica_db.volume_ids(view, groups.of(view, expand(view, id))))
+            await self._finish_aborted_moves(id, pending)
             await self._commit(id, await handover.obtain_release(self._node, id, pending))
         except (NodeError, DriverError, OSError) as error:
             if pending.accepts_loss and isinstance(error, Unavailable):
                 raise  # It is repeated until the old member responds or its lease expires.
             await handover.abort(self._node, pending, error_message(error))
+
+    async def _finish_aborted_moves(self, id: str, pending: Handover) -> None:
+        """Clean up after a group's aborted move to this member, under the locks that the caller holds.
+
+        The last replication would otherwise wait for that cleanup, and the cleanup for those locks.
+        """
+        view = self._node.store.view()
+        volumes = replica_db.volume_ids(view, groups.of(view, expand(view, id)))
+        if not pending.accepts_loss:
+            await self._moves.finish_moves(volumes)
+            return
+        # The cleanup needs an answer from the old member, but a forced failover must not depend on that member.
+        with suppress(Unavailable), trio.move_on_after(_CLEANUP_TIMEOUT):
+            await self._moves.finish_moves(volumes)
 
     async def _take_with_copy(self, id: str, pending: Handover) -> None:
         """Commit a takeover with the copy that an administrator has chosen, once the instance is fenced."""
