@@ -1,6 +1,7 @@
 """Operations on off-site backups: making, scheduling, testing and restoring them."""
 
 import itertools
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -244,12 +245,26 @@ class Restore:
             body["volume_names"] = {backup.volume_ids[place]: name for place, name in self.volume_names.items()}
         if self.names_volumes:
             body["overwrite_volumes"] = [f"{pool}/{name}" for (pool, _saved), name in self.volume_names.items()]
-        return Operation(
+        effects = [effect for contents in possible for effect in self.effects(contents)]
+
+        def without_starts(model: Model, effect: Effect) -> None:
+            """A profile can name a volume on another member. The restore then reports that an instance is down."""
+            names = need(re.findall(r'"([^"]+)" did not start: Device \S+ cannot be added', str(operation.error)))
+            effect(model)
+            for name in names:
+                instance = need(model.instance(self.project, name))
+                instance.is_running = False
+                instance.is_down = True
+
+        operation = Operation(
             f"restore backup {backup.id} of {' + '.join(map(str, possible[0]))} on {self.member} with {body}",
             request("POST", f"{BACKUPS}/{backup.id}/restore?target={self.member}", body),
-            [effect for contents in possible for effect in self.effects(contents)],
+            effects,
+            failed=[partial(without_starts, effect=effect) for effect in effects if self.stack],
             members=[self.member],
+            is_alone=bool(self.stack),
         )
+        return operation
 
 
 def copy_restore(g: Generator, backup: Backup, project: str, name: str) -> Operation:
@@ -335,7 +350,7 @@ def restore_stack(g: Generator) -> Operation:
         stack=stack,
         other_names={id: prefix + name for id, name in names.items()},
     )
-    return replace(restore.operation(backup), is_alone=True)
+    return restore.operation(backup)
 
 
 def _slowed(site: Site, restore: Operation) -> Operation:
