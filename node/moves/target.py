@@ -30,7 +30,7 @@ from lxdnode.node.moves import db as move_db
 from lxdnode.node.moves import live_sync
 from lxdnode.node.moves.recovery import MoveRecovery, get_instance, transact
 from lxdnode.node.moves.volumes import Carried, check_namesakes, check_whole_stack
-from lxdnode.node.records.failover import VolumeRef
+from lxdnode.node.records.failover import VolumeRef, pending_handover
 from lxdnode.node.records.instances import Expanded, expand
 from lxdnode.node.records.projects import qualify
 from lxdnode.node.records.storage import to_driver_volume
@@ -149,6 +149,7 @@ class MoveTarget:
         await self._node.wait_until_ready()
         await self._node.store.catch_up()
         request = msgspec.structs.replace(request, replicated=[])  # The replicas do not exist yet.
+        self._check_not_failing_over_here(id)
         async with self._node.locks.hold(id, Action.MOVE):
             instance = self._moving(id, request)
             if not self._storage.shared.is_shared(instance.record.pool):
@@ -159,12 +160,25 @@ class MoveTarget:
         """Fetch an instance's data from the source member of a move, and take ownership of the instance."""
         await self._node.wait_until_ready()
         await self._node.store.catch_up()
+        self._check_not_failing_over_here(id)
         if self._storage.shared.is_shared(get_instance(self._node, id).pool):
             async with self._shared_move_intent({id: request}, "receive"):
                 await self._take_shared(id, msgspec.structs.replace(request, name=get_instance(self._node, id).name))
             await self._rename(id, request.name, f"member:{request.member}")
         else:
             await self._receive(id, request)
+
+    def _check_not_failing_over_here(self, id: str) -> None:
+        """Refuse a step of a move, instead of waiting for the locks that a failover to this member holds.
+
+        That failover waits for the source, where it needs the locks that the move holds.
+        """
+        handover = pending_handover(self._node.store.view(), id)
+        if handover and handover.target == self._node.member:
+            name = get_instance(self._node, id).name
+            raise NodeError(
+                f'The move of "{name}" was aborted, because the instance is failing over to the same member'
+            )
 
     @asynccontextmanager
     async def _shared_move_intent(
