@@ -191,6 +191,14 @@ def connect_locally(host: Host) -> Stream:
     return near
 
 
+async def _connect_to_own_daemon(_path: Path) -> Stream:
+    """Stand in for `trio.open_unix_socket`, with which a daemon repeats an interrupted request to itself."""
+    process = Process.current
+    near, far = Stream.pair(process, process)
+    _unix_sockets[process](far)
+    return near
+
+
 class _Certificate(NamedTuple):
     der: bytes
     fingerprint: str
@@ -272,6 +280,7 @@ async def _sendfile(stream: Stream, file: int, start: int, length: int) -> None:
 def install(patches: Patches) -> None:
     patches.replace(listener.bind_unix, returning(None))
     patches.replace(listener.serve_unix, _serve_unix)
+    patches.set(trio, "open_unix_socket", _connect_to_own_daemon)
     patches.replace(tls_listener.TlsListener, _TlsListener)
     patches.replace(peers.dial, _dial)
     patches.replace(tls_endpoints.is_missing_on_host, returning(False))
