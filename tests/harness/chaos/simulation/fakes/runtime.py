@@ -65,6 +65,8 @@ def install(patches: Patches, seed: int) -> None:
     patches.replace(time.time_ns, lambda: int(_wall_clock() * 1e9))
     for clock in (time.monotonic, time.perf_counter, time.clock_gettime):
         patches.replace(clock, _monotonic_clock)
+    # Computation takes no time. A transaction that was slow on the real CPU would make the next ones run in a thread.
+    patches.replace(time.thread_time, returning(0.0))
     patches.replace(time.sleep, sleep)
     _replace_datetime_now()
     patches.replace(os.getpid, returning(77))
