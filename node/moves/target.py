@@ -1,8 +1,8 @@
 """The target side of an instance's move: fetch its data from the source member, and take it over."""
 
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Literal
@@ -43,6 +43,8 @@ from lxdnode.node.storage.transfer import Receiver, has_fixed_sizes, updates_in_
 from lxdnode.node.storage.volume_copies import driver_snapshots
 from lxdnode.node.store.tables import Tx
 
+_LOCK_PATIENCE = 10.0
+"""Seconds for which a step of a move waits for its locks, before it looks again for a failover that holds them."""
 _CLEANUP_TIMEOUT = 30.0
 """Seconds to wait for the cleanup of an earlier move whose volume has the same name."""
 
@@ -149,8 +151,7 @@ class MoveTarget:
         await self._node.wait_until_ready()
         await self._node.store.catch_up()
         request = msgspec.structs.replace(request, replicated=[])  # The replicas do not exist yet.
-        self._check_not_failing_over_here(id)
-        async with self._node.locks.hold(id, Action.MOVE):
+        async with self._locked(id, ()):
             instance = self._moving(id, request)
             if not self._storage.shared.is_shared(instance.record.pool):
                 await self._check_can_receive(instance, request)
@@ -160,25 +161,12 @@ class MoveTarget:
         """Fetch an instance's data from the source member of a move, and take ownership of the instance."""
         await self._node.wait_until_ready()
         await self._node.store.catch_up()
-        self._check_not_failing_over_here(id)
         if self._storage.shared.is_shared(get_instance(self._node, id).pool):
             async with self._shared_move_intent({id: request}, "receive"):
                 await self._take_shared(id, msgspec.structs.replace(request, name=get_instance(self._node, id).name))
             await self._rename(id, request.name, f"member:{request.member}")
         else:
             await self._receive(id, request)
-
-    def _check_not_failing_over_here(self, id: str) -> None:
-        """Refuse a step of a move, instead of waiting for the locks that a failover to this member holds.
-
-        That failover waits for the source, where it needs the locks that the move holds.
-        """
-        handover = pending_handover(self._node.store.view(), id)
-        if handover and handover.target == self._node.member:
-            name = get_instance(self._node, id).name
-            raise NodeError(
-                f'The move of "{name}" was aborted, because the instance is failing over to the same member'
-            )
 
     @asynccontextmanager
     async def _shared_move_intent(
@@ -190,7 +178,7 @@ class MoveTarget:
             requests: The request for each instance, by ID. Any but the first are companions of the first.
         """
         id, request = next(iter(requests.items()))
-        async with self._locked(id, request), Rollback() as undo:
+        async with self._locked(id, request.companions), Rollback() as undo:
             for taken, own in requests.items():
                 earlier = self._node.local_state.get(MOVES, taken)
                 if earlier and earlier.volumes:
@@ -203,8 +191,25 @@ class MoveTarget:
         else:
             await self._conclude(expand(self._node.store.view(), id), request)
 
-    def _locked(self, id: str, request: HandoverRequest) -> AbstractAsyncContextManager[None]:
-        return self._node.locks.hold_together([id, *request.companions], (), Action.MOVE)
+    @asynccontextmanager
+    async def _locked(self, id: str, companions: Collection[str]) -> AsyncIterator[None]:
+        """Lock the instances of a move, or raise NodeError if they are failing over to this member.
+
+        Such a failover holds these locks while it waits for the source, where the move holds the locks that it needs.
+        The failover can be requested during the wait, so the wait is interrupted now and then to check again.
+        """
+        async with AsyncExitStack() as held:
+            while True:
+                handover = pending_handover(self._node.store.view(), id)
+                if handover and handover.target == self._node.member:
+                    raise NodeError(
+                        f'The move of "{get_instance(self._node, id).name}" was aborted, because the instance is '
+                        'failing over to the same member. Check with "lxd-node list" that it has arrived there'
+                    )
+                with trio.move_on_after(_LOCK_PATIENCE):
+                    await held.enter_async_context(self._node.locks.hold_together([id, *companions], (), Action.MOVE))
+                    break
+            yield
 
     async def _conclude(self, moved: Expanded, request: HandoverRequest) -> None:
         """Finish a committed move. `moved` has the name from before it, which MAAS still knows the instance by."""
@@ -282,7 +287,7 @@ class MoveTarget:
         return instance
 
     async def _receive(self, id: str, request: HandoverRequest) -> None:
-        async with self._locked(id, request), Rollback() as undo:
+        async with self._locked(id, request.companions), Rollback() as undo:
             instance = self._moving(id, request)
             undo.add("finalize the move", self._recovery.finalize_in_background, id)
             if request.machine is None:
