@@ -12,7 +12,7 @@ from typing import Literal
 import msgspec
 
 from lxdnode.drivers.config import is_true
-from lxdnode.drivers.devices.disk import attaches_volume, renamed_source, volume_name
+from lxdnode.drivers.devices.disk import renamed_source
 from lxdnode.drivers.network import dns_aliases
 from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.snapshot_keys import is_never
@@ -333,39 +333,6 @@ def kept_protection(config: Mapping[str, str]) -> list[str]:
     return [f"The copy keeps {' and '.join(kept)}, like its original"] if kept else []
 
 
-def harmless_disks(
-    devices: Devices, saved: Devices, writable: Collection[tuple[str, str]], *, is_in_stack: bool
-) -> tuple[Devices, list[str]]:
-    """Return the disks that a restored copy must override to keep off live data, and a warning for each change.
-
-    A volume that a profile has gained since the backup is left out. Rejected: attaching that volume read-only, which
-    would tie the copy to the original in every move and failover.
-
-    Args:
-        devices: The copy's devices together with those that its profiles have now. `saved` has those of the backup.
-        writable: The volumes to which the copy may write, as (pool name, volume name).
-        is_in_stack: The original belongs to a stack, so the copy gets the paths of the host read-only.
-    """
-    changed: Devices = {}
-    warnings = []
-    for name, present in devices.items():
-        device = present
-        original = saved.get(name, {})
-        is_gained = attaches_volume(device) and device != original and not is_true(device.get("readonly"))
-        if is_gained and (device["pool"], volume_name(device)) not in writable:
-            warnings.append(
-                f"Volume {device['pool']}/{volume_name(device)} is left out, because a profile has attached it since "
-                "the backup, and the copy must not write to it"
-            )
-            device = original if original.get("type") == "disk" else {"type": "none"}
-        if is_in_stack and device["type"] == "disk" and (harmless := identity.isolated_device(device)) != device:
-            warnings.append(f"{device['source']} is mounted read-only, because the original writes to it")
-            device = harmless
-        if device != present:
-            changed[name] = device
-    return changed, warnings
-
-
 def check_overwritable(existing: Existing, options: RestoreOptions) -> None:
     """Raise Invalid unless a restore may write into an existing volume."""
     remedy = f"To overwrite it anyway, add --overwrite-volume {quote_word(existing.label)}"
@@ -662,7 +629,8 @@ class Planner:
         is_in_stack = bool(saved.stack) or self._copies_stack
         writable = [volume for volume in volumes if not (is_in_stack and self._is_live(volume))]
         places = {(volume.pool, volume.record.name) for volume in writable}
-        changed, warnings = harmless_disks(self._devices(spec), saved.expanded_devices, places, is_in_stack=is_in_stack)
+        devices = self._devices(spec)
+        changed, warnings = stack_copy.harmless_disks(devices, saved.expanded_devices, places, is_in_stack=is_in_stack)
         return replace(spec, devices={**spec.devices, **changed}), warnings
 
     def _is_live(self, volume: PlannedVolume) -> bool:

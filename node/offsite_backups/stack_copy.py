@@ -3,19 +3,23 @@
 The copy gets overlays of its own, with the same subnets. On those, its services keep their names and addresses, so
 they find each other just as their files say, and cannot find the live services. Every other way out is closed.
 Rejected: leaving a NIC on a shared network, where a name or an address in the copy's files leads to the live database.
+
+The rules for disks (`harmless_disks`) also apply to the copy of a single instance.
 """
 
 import hashlib
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 
-from lxdnode.drivers.config import split_list
+from lxdnode.drivers.config import is_true, split_list
+from lxdnode.drivers.devices.disk import attaches_volume, volume_name
 from lxdnode.drivers.network import dns_aliases
 from lxdnode.node.instances.config import identity
 from lxdnode.node.instances.db import InstanceSpec
 from lxdnode.node.offsite_backups.manifest import SavedInstance, SavedNetwork
 from lxdnode.node.records.instance_keys import STACK
+from lxdnode.node.records.instances import Devices
 
 
 def renamed(name: str, stack: str, new: str) -> str:
@@ -38,6 +42,39 @@ def network_for(saved: SavedNetwork, stack: str, new: str) -> SavedNetwork:
     digest = hashlib.sha256(f"{new}/{saved.name}".encode()).hexdigest()[:6]
     config = saved.config | {STACK: renamed(saved.config[STACK], stack, new)}
     return SavedNetwork(f"{new[:8]}-{digest}", saved.description, config)
+
+
+def harmless_disks(
+    devices: Devices, saved: Devices, writable: Collection[tuple[str, str]], *, is_in_stack: bool
+) -> tuple[Devices, list[str]]:
+    """Return the disks that a restored copy must override to keep off live data, and a warning for each change.
+
+    A volume that a profile has gained since the backup is left out. Rejected: attaching that volume read-only, which
+    would tie the copy to the original in every move and failover.
+
+    Args:
+        devices: The copy's devices together with those that its profiles have now. `saved` has those of the backup.
+        writable: The volumes to which the copy may write, as (pool name, volume name).
+        is_in_stack: The original belongs to a stack, so the copy gets the paths of the host read-only.
+    """
+    changed: Devices = {}
+    warnings = []
+    for name, present in devices.items():
+        device = present
+        original = saved.get(name, {})
+        is_gained = attaches_volume(device) and device != original and not is_true(device.get("readonly"))
+        if is_gained and (device["pool"], volume_name(device)) not in writable:
+            warnings.append(
+                f"Volume {device['pool']}/{volume_name(device)} is left out, because a profile has attached it since "
+                "the backup, and the copy must not write to it"
+            )
+            device = original if original.get("type") == "disk" else {"type": "none"}
+        if is_in_stack and device["type"] == "disk" and (harmless := identity.isolated_device(device)) != device:
+            warnings.append(f"{device['source']} is mounted read-only, because the original writes to it")
+            device = harmless
+        if device != present:
+            changed[name] = device
+    return changed, warnings
 
 
 def isolated(

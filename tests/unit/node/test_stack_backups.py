@@ -18,7 +18,7 @@ from lxdnode.node.offsite_backups.manifest import (
     SavedVolume,
 )
 from lxdnode.node.offsite_backups.recovery_plan import Planner
-from lxdnode.node.offsite_backups.restore_plan import harmless_disks, kept_protection
+from lxdnode.node.offsite_backups.restore_plan import kept_protection
 from lxdnode.node.records.instances import Devices
 from lxdnode.node.records.offsite_backups import TARGETS, Backup, InstanceRef, Series, Target, VolumeRef, listings
 from lxdnode.node.records.storage import Volume
@@ -155,7 +155,7 @@ def test_copy_has_no_disk_through_which_it_writes_to_live_data(
     saved: dict[str, str] | None, present: dict[str, str], is_in_stack: bool, expected: dict[str, str] | None
 ) -> None:
     before = {"dev": saved} if saved else {}
-    changed, warnings = harmless_disks({"dev": present}, before, [("p", "own")], is_in_stack=is_in_stack)
+    changed, warnings = stack_copy.harmless_disks({"dev": present}, before, [("p", "own")], is_in_stack=is_in_stack)
     assert (changed.get("dev"), bool(warnings)) == (expected, expected is not None)
 
 
