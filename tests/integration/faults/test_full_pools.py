@@ -176,9 +176,13 @@ def test_full_standby_is_reported_and_replaced(cluster: Cluster, writer: rows.Wr
 @on_both_drivers
 def test_transfer_leaves_the_reserve_and_frees_its_space(cluster: Cluster, writer: rows.Writer) -> None:
     api = cluster[3]
+    # A replication during the write would store a part of the file on m2, which no failed transfer has to free.
+    api.lxc("config", "set", NAME, "cluster.failover.interval=3600")
+    api.command("failover", "replicate", NAME)
     with filled(cluster[2], leaving=130 * MIB):
         before = free_space(cluster[2])
         write_random(api, "/data/large", 100)  # It would fit, but only into the reserve.
+        api.lxc("config", "unset", NAME, "cluster.failover.interval")
         wait_for_standby(api, "m3")
         within(10, "m2 has its space back", lambda: free_space(cluster[2], syncs=False) > before - 10 * MIB)
         api.command("failover", "replicate", NAME)
