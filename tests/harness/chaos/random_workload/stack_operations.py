@@ -49,7 +49,9 @@ def launch_in_stack(g: Generator) -> Operation:
 def _stack_change(instance: Item, stack: str) -> Operation:
     def effect(model: Model) -> None:
         now = model.find(instance)
-        need(all(other.member == now.member for other in model.stack(now.project, stack)))
+        # The instance may have failed over to the stack's member first. Rule 6 still finds a stack that is split.
+        may_have_failed_over = bool(model.outage) and now.is_protected
+        need(may_have_failed_over or all(other.member == now.member for other in model.stack(now.project, stack)))
         now.stack = stack
 
     return replace(configure(instance, {_STACK: stack, **SHORT_INTERVAL}), done=[effect])
