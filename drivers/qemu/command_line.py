@@ -10,6 +10,10 @@ CONFIG_SHARE = "/config"
 """Where QEMU's sandbox has the directory that the guest mounts as `config`."""
 _TRANSLATION_CACHE = 256 << 20
 """Bytes for translated code under emulation."""
+_EMULATION = f"tcg,thread=single,tb-size={_TRANSLATION_CACHE >> 20}"
+"""With a thread for each CPU, QEMU 7.2 can keep the translation of an instruction that another CPU has since replaced.
+Linux patches its own code during every boot, and then panics or hangs.
+"""
 _UNALIGN = 8192
 """Bytes that make the RAM no multiple of 64 pages. Otherwise QEMU 7.2 takes a fast path when it collects dirty pages,
 which does not reset the emulator's TLB, and a live migration misses later writes.
@@ -41,7 +45,7 @@ def board(layout: Layout, *, has_kvm: bool, has_huge_pages: bool, uuid: str, gen
         memory -= _UNALIGN
     options = [
         ("-sandbox", _SECCOMP),
-        ("-accel", "kvm" if has_kvm else f"tcg,tb-size={_TRANSLATION_CACHE >> 20}"),
+        ("-accel", "kvm" if has_kvm else _EMULATION),
         ("-machine", f"{layout.machine},memory-backend=ram,sata=off,vmport=off,dump-guest-core=off"),
         ("-cpu", _cpu(layout, has_kvm)),
         # Not `localtime`, because the sandbox does not know the host's time zone.

@@ -216,6 +216,21 @@ def test_cpus_and_memory_change_while_the_guest_runs(api: Daemon) -> None:
 
 
 @pytest.mark.release
+def test_guest_kernel_patches_code_that_another_cpu_is_running(api: Daemon) -> None:
+    """Linux does this during every boot. Each change of these settings rewrites the timers' or the scheduler's code."""
+    vms.launch(api, "patched", {"limits.cpu": "2"})
+    try:
+        timers = "while :; do read -t 0.0001 line < /dev/ptmx; usleep 10; done"
+        vms.run(api, "patched", f"taskset 2 sh -c '{timers}' > /dev/null 2>&1 &")
+        switch = "for key in timer_migration sched_schedstats; do echo $((round % 2)) > /proc/sys/kernel/$key; done"
+        for _ in range(5):
+            vms.run(api, "patched", f"taskset 1 sh -ec 'for round in $(seq 100); do {switch}; done'")
+        assert vms.run(api, "patched", "nproc") == "2"
+    finally:
+        api.lxc("delete", "--force", "patched")
+
+
+@pytest.mark.release
 def test_project_counts_the_memory_in_a_balloon_until_the_guest_stops(api: Daemon) -> None:
     def allocated() -> int:
         return int(api.get("/1.0/projects/tenant/state")["resources"]["memory"]["Usage"]) >> 20
